@@ -13,7 +13,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use parts::{
     backup, contention, full_etcd, idle, large, neighbors, nodes, read_replicas, requests, restore,
-    sustained, watches,
+    sustained, terabyte, watches,
 };
 
 type Failed = Box<dyn std::error::Error + Send + Sync>;
@@ -39,6 +39,8 @@ enum Part {
     Watches(watches::Args),
     /// Compare both engines and etcd with millions of keys
     Large(large::Args),
+    /// Measure fjall in a model of a terabyte, at a thousandth of its size
+    Terabyte(terabyte::Args),
     /// Compare lists, updates and compactions of etcd clients with gigabytes of data
     FullEtcd(full_etcd::Args),
     /// Add nodes to three overloaded ones, each node with the same share of a processor; needs root
@@ -78,6 +80,7 @@ async fn run(part: Part) -> Result<(), Failed> {
         Part::Sustained(args) => sustained::run(&args, directory).await?,
         Part::Watches(args) => watches::run(&args, directory).await?,
         Part::Large(args) => large::run(&args, directory).await?,
+        Part::Terabyte(args) => terabyte::run(&args, directory)?,
         Part::FullEtcd(args) => full_etcd::run(&args, directory).await?,
         Part::Nodes(args) => nodes::run(&args, directory).await?,
         Part::Restore(args) => restore::run(&args, directory).await?,

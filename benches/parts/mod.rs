@@ -4,6 +4,7 @@ pub(crate) mod requests;
 pub(crate) mod sustained;
 pub(crate) mod watches;
 pub(crate) mod large;
+pub(crate) mod terabyte;
 pub(crate) mod full_etcd;
 pub(crate) mod nodes;
 pub(crate) mod restore;

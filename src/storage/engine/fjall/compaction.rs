@@ -1,11 +1,11 @@
 //! Runs the compactions that `plan.rs` asks for.
 //!
-//! A compaction that finds the disk full is not a failure: its tables are removed, and the tree stays as it was.
+//! A compaction that finds the disk full, or that a stop ends, is not a failure: its tables are removed, and the tree stays as
+//! it was.
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{fs, io, thread};
 
@@ -18,8 +18,9 @@ use quorate_base::env::sync::Locked as _;
 use crate::engine::EngineError;
 use crate::engine::fjall::open::{TABLES, current_list};
 use crate::engine::fjall::plan::{
-    Compaction, DELETED_MIN, RUNS_LIMIT, RUNS_WAITED_FOR, SECOND_LEVEL_TABLES, Shape, TABLE_BYTES,
+    Compaction, DELETED_MIN, RUNS_LIMIT, RUNS_WAITED_FOR, SECOND_LEVEL_TABLES, Shape,
 };
+use crate::engine::fjall::reserve::Reserve;
 use crate::engine::fjall::{NEWEST, Shared, is_disk_full, plan};
 
 /// How often a tree without flushes is looked at. Disk space may have become free.
@@ -31,7 +32,7 @@ const PAUSE_STEP: Duration = Duration::from_millis(20);
 
 impl Shared {
     pub(super) fn compact_until_closed(&self) {
-        while !self.is_closing.load(Ordering::Acquire) {
+        while !self.hooks.is_closing() {
             match catch_unwind(AssertUnwindSafe(|| self.compact_once())) {
                 Ok(Ok(true)) => thread::park_timeout(PAUSE),
                 Ok(Ok(false)) => thread::park_timeout(CHECK_INTERVAL),
@@ -46,7 +47,7 @@ impl Shared {
     pub(super) fn wait_for_compactions(&self) -> Result<(), EngineError> {
         let mut paused = Duration::ZERO;
         while paused < plan::flush_pause(self.tree.l0_run_count()) {
-            thread::park_timeout(PAUSE_STEP);
+            thread::park_timeout(PAUSE_STEP / self.model.divisor);
             paused += PAUSE_STEP;
         }
         while self.tree.l0_run_count() >= RUNS_WAITED_FOR && self.compact_once()? {}
@@ -62,12 +63,15 @@ impl Shared {
     pub(super) fn compact_once(&self) -> Result<bool, EngineError> {
         let mut unfinished = self.compacting.locked();
         self.check()?;
-        let free_bytes = self.reserve.locked().free_bytes();
-        let Some(compaction) = plan::next(self.shape(), *unfinished, free_bytes) else {
+        let free_bytes = self.free_bytes(&self.reserve.locked());
+        let shape = self.shape();
+        let Some(compaction) = plan::next(shape, *unfinished, free_bytes) else {
             return Ok(false);
         };
+
+        let table_bytes = self.model.shrink(plan::table_bytes(shape.bytes, free_bytes));
         let before = self.tables();
-        if !self.try_compact(|| self.compact(compaction))? {
+        if !self.try_compact(|| self.compact(compaction, table_bytes))? {
             return Ok(false);
         }
         // Flushes only add tables, so they are not mistaken for progress.
@@ -75,7 +79,7 @@ impl Shared {
         let was_unfinished = match compaction {
             Compaction::Runs => false,
             Compaction::Levels { .. } => std::mem::replace(&mut unfinished.levels, has_changed),
-            Compaction::Drain => std::mem::replace(&mut unfinished.drain, has_changed),
+            Compaction::Drain { .. } => std::mem::replace(&mut unfinished.drain, has_changed),
         };
         Ok(has_changed || was_unfinished)
     }
@@ -85,47 +89,70 @@ impl Shared {
     pub(super) fn compact_everything(&self) -> Result<bool, EngineError> {
         let _compacting = self.compacting.locked();
         self.check()?;
-        self.try_compact(|| self.tree.major_compact(TABLE_BYTES, NEWEST))
+        let table_bytes = self.model.shrink(self.table_bytes(&self.reserve.locked()));
+        self.try_compact(|| self.tree.major_compact(table_bytes, NEWEST))
     }
 
-    /// Returns false if the disk is full.
+    /// The size of new tables, as `plan.rs` counts it.
+    pub(super) fn table_bytes(&self, reserve: &Reserve) -> u64 {
+        plan::table_bytes(self.model.enlarge(self.tree.disk_space()), self.free_bytes(reserve))
+    }
+
+    fn free_bytes(&self, reserve: &Reserve) -> u64 {
+        self.model.enlarge(reserve.free_bytes()).min(self.model.free_bytes_max)
+    }
+
+    /// Returns false if the disk is full, or if the engine is being closed.
     fn try_compact(&self, compact: impl FnOnce() -> lsm_tree::Result<()>) -> Result<bool, EngineError> {
         let first_new = self.tree.next_table_id();
         match compact() {
-            Ok(()) => Ok(true),
+            Ok(()) => return Ok(true),
             Err(error) if is_disk_full(&error) => {
-                warn!("no compaction of the engine; free disk space on this node");
-                self.remove_unlisted(first_new)
-                    .map_err(|error| self.poison("remove incomplete tables", error))?;
-                Ok(false)
+                warn!("no compaction of the engine; free disk space on this node")
             }
-            Err(error) => Err(self.failed("compact", error)),
+            Err(_) if self.hooks.is_closing() => {}
+            Err(error) => return Err(self.failed("compact", error)),
         }
+
+        self.remove_unlisted(first_new).map_err(|error| self.poison("remove incomplete tables", error))?;
+        Ok(false)
     }
 
-    fn compact(&self, compaction: Compaction) -> lsm_tree::Result<()> {
-        let levels = Leveled::default().with_table_target_size(TABLE_BYTES);
+    fn compact(&self, compaction: Compaction, table_bytes: u64) -> lsm_tree::Result<()> {
+        let levels = Leveled::default().with_table_target_size(table_bytes);
         match compaction {
             Compaction::Runs => self.merge_runs(),
             Compaction::Levels { ratio } => {
-                let levels =
-                    levels.with_l0_threshold(SECOND_LEVEL_TABLES).with_level_ratio_policy(vec![ratio]);
-                self.tree.compact(Arc::new(levels), NEWEST)
+                self.move_down(levels.with_l0_threshold(SECOND_LEVEL_TABLES), ratio)
             }
-            Compaction::Drain => self.drain(levels),
+            Compaction::Drain { table_bytes: larger } => {
+                self.drain(levels.with_table_target_size(self.model.shrink(larger)), table_bytes)
+            }
         }
+    }
+
+    /// The library does nothing if it can move no table of the level that it has chosen. That must not hold up the first level.
+    fn move_down(&self, levels: Leveled, ratio: f32) -> lsm_tree::Result<()> {
+        let before = self.tables();
+        for ratios in plan::ratios_under_load(self.shape(), ratio).into_iter().chain([vec![ratio]]) {
+            self.tree.compact(Arc::new(levels.clone().with_level_ratio_policy(ratios)), NEWEST)?;
+            if !before.is_subset(&self.tables()) {
+                return Ok(());
+            }
+        }
+        if self.tree.l0_run_count() >= RUNS_WAITED_FOR { self.merge_runs() } else { Ok(()) }
     }
 
     /// The library moves a table down only if the next level has keys on both sides of it, or none in between. While another
     /// table blocks deletions, whole levels are merged.
-    fn drain(&self, levels: Leveled) -> lsm_tree::Result<()> {
+    fn drain(&self, levels: Leveled, table_bytes: u64) -> lsm_tree::Result<()> {
         let before = self.tables();
         // The sizes of all levels are multiples of this number.
         self.tree.compact(Arc::new(levels.with_l0_threshold(0)), NEWEST)?;
         let is_blocked = before.is_subset(&self.tables()) && self.shape().deletions >= DELETED_MIN;
         let level_bytes: Vec<u64> =
             self.tree.current_version().iter_levels().map(|level| level.size()).collect();
-        match plan::levels_to_merge(&level_bytes).filter(|_| is_blocked) {
+        match plan::levels_to_merge(&level_bytes, table_bytes).filter(|_| is_blocked) {
             Some((upper, lower)) => self.tree.compact(Arc::new(PullDown(upper, lower)), NEWEST),
             None => Ok(()),
         }
@@ -134,7 +161,7 @@ impl Shared {
     /// No flush may happen meanwhile, because the library makes the merged run the newest one.
     fn merge_runs(&self) -> lsm_tree::Result<()> {
         let mut reserve = self.reserve.locked();
-        let bytes = self.shape().first_level_bytes;
+        let bytes = self.tree.current_version().l0().size();
         if reserve.free_bytes() + reserve.reserved_bytes() < bytes {
             return Ok(());
         }
@@ -146,8 +173,10 @@ impl Shared {
         let upper_runs = list.iter_levels().take(list.level_count() - 1).flat_map(|level| level.iter());
         Shape {
             runs: list.l0().run_count(),
-            first_level_bytes: list.l0().size(),
-            bytes: self.tree.disk_space(),
+            first_level_tables: list.l0().table_count(),
+            first_level_bytes: self.model.enlarge(list.l0().size()),
+            lower_levels: list.iter_levels().skip(1).skip_while(|level| level.is_empty()).skip(1).count(),
+            bytes: self.model.enlarge(self.tree.disk_space()),
             records: self.tree.approximate_len() as u64,
             deletions: upper_runs.flat_map(|run| run.iter()).map(Table::tombstone_count).sum(),
         }

@@ -10,8 +10,10 @@
 //!
 //! - **Detection of damage** in the list of tables (`open.rs`). The library checks each block of a table when it reads it.
 //! - **Reserved disk space** for flushes (`reserve.rs`).
+//! - **A quick stop** during a compaction (`hooks.rs`).
 
 mod compaction;
+mod hooks;
 mod open;
 mod plan;
 mod reserve;
@@ -19,7 +21,6 @@ mod reserve;
 mod tests;
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 use std::{fmt, io, thread};
@@ -30,7 +31,8 @@ use quorate_base::env::sync::Locked as _;
 
 use crate::engine::cursor::Tally;
 use crate::engine::disk::{DATABASE, DiskEngine, OpenError, Options, REMEDY, RewriteError, io_error};
-use crate::engine::fjall::open::Compressed;
+use crate::engine::fjall::hooks::MergeHooks;
+use crate::engine::fjall::open::{Compressed, TABLES};
 use crate::engine::fjall::plan::Unfinished;
 use crate::engine::fjall::reserve::Reserve;
 use crate::engine::hang::Calls;
@@ -52,6 +54,28 @@ pub struct FjallEngine {
     tally: Mutex<Tally>,
 }
 
+/// Lets a small tree stand for a large one, in tests and benchmarks.
+#[derive(Debug, Clone, Copy)]
+pub struct Model {
+    /// Divides the sizes of flushes, tables and levels, and the pauses of flushes.
+    pub divisor: u32,
+    /// The most free disk space that the large tree has.
+    pub free_bytes_max: u64,
+}
+
+impl Model {
+    const REAL: Model = Model { divisor: 1, free_bytes_max: u64::MAX };
+
+    /// The size that these bytes stand for.
+    fn enlarge(self, bytes: u64) -> u64 {
+        bytes.saturating_mul(self.divisor.into())
+    }
+
+    fn shrink(self, bytes: u64) -> u64 {
+        bytes / u64::from(self.divisor)
+    }
+}
+
 /// What the engine shares with the thread that compacts. A thread takes the locks in the order of the fields.
 struct Shared {
     tree: AnyTree,
@@ -65,27 +89,35 @@ struct Shared {
     numbers: Mutex<SequenceNumberCounter>,
     /// The first failure.
     failure: OnceLock<String>,
-    is_closing: AtomicBool,
+    hooks: MergeHooks,
+    model: Model,
     calls: Arc<Calls>,
 }
 
 impl FjallEngine {
     /// Opens the tree in its own directory, which is created if it is missing.
     pub fn open(directory: &Path, options: &Options) -> Result<FjallEngine, OpenError> {
-        FjallEngine::open_with(directory, options, Compressed::LowerLevels)
+        FjallEngine::open_with(directory, options, Compressed::LowerLevels, Model::REAL)
+    }
+
+    /// Like [`FjallEngine::open`], with smaller sizes.
+    pub fn open_model(directory: &Path, options: &Options, model: Model) -> Result<FjallEngine, OpenError> {
+        FjallEngine::open_with(directory, options, Compressed::LowerLevels, model)
     }
 
     /// Like [`FjallEngine::open`], to fill the tree with a copy of another engine.
     pub(super) fn open_for_copy(directory: &Path, options: &Options) -> Result<FjallEngine, OpenError> {
-        FjallEngine::open_with(directory, options, Compressed::AllLevels)
+        FjallEngine::open_with(directory, options, Compressed::AllLevels, Model::REAL)
     }
 
     fn open_with(
         directory: &Path,
         options: &Options,
         compressed: Compressed,
+        model: Model,
     ) -> Result<FjallEngine, OpenError> {
-        let (tree, numbers) = open::open(directory, options, compressed)?;
+        let hooks = MergeHooks::new(directory.join(DATABASE).join(TABLES));
+        let (tree, numbers) = open::open(directory, options, compressed, &hooks)?;
         let reserve = Reserve::open(directory).map_err(|error| io_error(directory, error))?;
         let shared = Arc::new(Shared {
             tree,
@@ -94,7 +126,8 @@ impl FjallEngine {
             reserve: Mutex::new(reserve),
             numbers: Mutex::new(numbers),
             failure: OnceLock::new(),
-            is_closing: AtomicBool::new(false),
+            hooks,
+            model,
             calls: Arc::default(),
         });
         let compacting = Arc::clone(&shared);
@@ -104,6 +137,11 @@ impl FjallEngine {
         Ok(FjallEngine { shared, compactor: Some(compactor), tally: Mutex::default() })
     }
 
+    /// The number of tables in each level, from the first one on.
+    pub fn table_counts(&self) -> Vec<usize> {
+        self.shared.tree.current_version().iter_levels().map(|level| level.table_count()).collect()
+    }
+
     /// The calls in progress, to detect one that does not end.
     pub(super) fn calls(&self) -> Arc<Calls> {
         Arc::clone(&self.shared.calls)
@@ -111,9 +149,9 @@ impl FjallEngine {
 }
 
 impl Drop for FjallEngine {
-    /// Waits for the compaction in progress, so that the directory can be opened again at once.
+    /// Ends the compaction in progress, so that the directory can be opened again at once.
     fn drop(&mut self) {
-        self.shared.is_closing.store(true, Ordering::Release);
+        self.shared.hooks.close();
         if let Some(compactor) = self.compactor.take() {
             compactor.thread().unpark();
             // A panic was reported when it happened.
@@ -147,7 +185,8 @@ impl Shared {
         let mut reserve = self.reserve.locked();
         self.check()?;
         let sealed = {
-            let _no_batch = self.numbers.locked();
+            let numbers = self.numbers.locked();
+            self.maybe_overlap_last_flush(&numbers, &reserve).map_err(|error| self.failed("flush", error))?;
             self.tree.rotate_memtable()
         };
         let Some(sealed) = sealed else {
@@ -156,6 +195,29 @@ impl Shared {
         let written =
             reserve.with_space(sealed.size(), || self.tree.flush(&self.tree.get_flush_lock(), NEWEST));
         written.map(drop).map_err(|error| self.failed("flush", error))
+    }
+
+    /// The library moves a table that overlaps no other down as it is. So ascending keys would fill a large tree with the small
+    /// tables of flushes. If each flush repeats a key of the one before, the library merges them.
+    fn maybe_overlap_last_flush(
+        &self,
+        numbers: &SequenceNumberCounter,
+        reserve: &Reserve,
+    ) -> lsm_tree::Result<()> {
+        if self.tree.active_memtable().is_empty() || self.table_bytes(reserve) == plan::TABLE_BYTES_MIN {
+            return Ok(());
+        }
+        let list = self.tree.current_version();
+        let Some(newest) = list.iter_tables().max_by_key(|table| table.get_highest_seqno()) else {
+            return Ok(());
+        };
+
+        let key = newest.metadata.key_range.max().clone();
+        match self.tree.get(&key, NEWEST)? {
+            Some(value) => self.tree.insert(key, value, numbers.next()),
+            None => self.tree.remove(key, numbers.next()),
+        };
+        Ok(())
     }
 }
 
@@ -224,7 +286,7 @@ impl Engine for FjallEngine {
             };
         }
         drop(numbers);
-        if unflushed_bytes >= UNFLUSHED_BYTES_MAX { self.flush() } else { Ok(()) }
+        if self.shared.model.enlarge(unflushed_bytes) >= UNFLUSHED_BYTES_MAX { self.flush() } else { Ok(()) }
     }
 
     fn flush(&self) -> Result<(), EngineError> {

@@ -17,6 +17,7 @@ use quorate_base::env::files::{DiskFiles, Files as _};
 use quorate_base::env::open_files;
 
 use crate::engine::disk::{DATABASE, OpenError, Options, damaged, io_error};
+use crate::engine::fjall::hooks::MergeHooks;
 
 pub(super) const CURRENT: &str = "current";
 pub(super) const TABLES: &str = "tables";
@@ -36,6 +37,7 @@ pub(super) fn open(
     directory: &Path,
     options: &Options,
     compressed: Compressed,
+    hooks: &MergeHooks,
 ) -> Result<(AnyTree, SequenceNumberCounter), OpenError> {
     let path = directory.join(DATABASE);
     let io = |error| io_error(directory, error);
@@ -48,9 +50,13 @@ pub(super) fn open(
     }
     let numbers = SequenceNumberCounter::default();
     let config = Config::new(&path, numbers.clone(), SequenceNumberCounter::default());
+    let config = config.with_compaction_filter_factory(Some(Arc::new(hooks.clone())));
     let opened = configure(config, options, compressed).open();
     let tree = opened.map_err(|error| system_error(error).map_or_else(|why| damaged(directory, why), io))?;
     numbers.set(tree.get_highest_seqno().map_or(0, |highest| highest + 1));
+    if let AnyTree::Standard(tree) = &tree {
+        hooks.set_table_ids(&tree.table_id_counter);
+    }
     Ok((tree, numbers))
 }
 

@@ -72,11 +72,71 @@ fn the_space_of_deleted_keys_is_returned() {
         engine.write(Batch { changes }).unwrap();
         engine.flush().unwrap();
         compact(&engine);
-        let tables = fs::read_dir(engine.shared.path.join(open::TABLES)).unwrap();
+        let tables = fs::read_dir(engine.shared.path.join(TABLES)).unwrap();
         sizes.push(tables.map(|table| table.unwrap().metadata().unwrap().len()).sum::<u64>());
     }
     assert!(sizes[1] * 10 < sizes[0] * 6, "{sizes:?}");
     assert_eq!(all(&engine).unwrap().len(), 60_001);
+}
+
+/// A tree of 128 GiB, at a 4,096th of its size: its tables have 64 KiB, or 8 KiB on a nearly full disk.
+fn open_large(directory: &Path, free_gib: u64) -> FjallEngine {
+    let model = Model { divisor: 4_096, free_bytes_max: free_gib << 30 };
+    FjallEngine::open_model(directory, &Options::default(), model).unwrap()
+}
+
+/// Writes values of 1 KiB that do not compress, in one flush.
+fn put_all(engine: &FjallEngine, keys: impl Iterator<Item = u32>, noise: &[u8]) {
+    let value = |key: u32| noise[(key as usize % 32) << 10..][..1_024].to_vec();
+    let changes = keys.map(|key| (key.to_be_bytes().to_vec(), Some(value(key)))).collect();
+    engine.write(Batch { changes }).unwrap();
+    engine.flush().unwrap();
+}
+
+fn noise() -> Vec<u8> {
+    (0..4_096).flat_map(|part| random(part).to_be_bytes()).collect()
+}
+
+#[test]
+fn a_large_tree_merges_ascending_flushes_and_still_compacts_on_a_nearly_full_disk() {
+    const KEYS: u32 = 32 * 1_024;
+    let home = tempfile::tempdir().unwrap();
+    let noise = noise();
+    let engine = open_large(home.path(), 1_000);
+    put_all(&engine, 0..KEYS, &noise);
+    compact(&engine);
+
+    for first in (KEYS..).step_by(8).take(60) {
+        put_all(&engine, first..first + 8, &noise);
+        compact(&engine);
+    }
+    assert!(engine.shared.tree.table_count() < 20, "{:?}", engine.table_counts());
+    drop(engine);
+
+    let engine = open_large(home.path(), 4);
+    for round in 0..60 {
+        put_all(&engine, (0..8).map(|step| KEYS + (random(round * 8 + step) % 480) as u32), &noise);
+        compact(&engine);
+    }
+    let first_level_bytes = engine.shared.tree.current_version().l0().size();
+    assert!(first_level_bytes < 100 * 1_024, "{:?}", engine.table_counts());
+    assert_eq!(all(&engine).unwrap().len() as u32, KEYS + 480);
+}
+
+#[test]
+fn a_stop_ends_a_compaction_and_leaves_the_tree_as_it_was() {
+    let home = tempfile::tempdir().unwrap();
+    let engine = open(home.path()).unwrap();
+    for _ in 0..2 {
+        put_all(&engine, 0..100, &noise());
+    }
+    let expected = all(&engine).unwrap();
+
+    engine.shared.hooks.close();
+    assert!(!engine.shared.compact_everything().unwrap());
+    assert_eq!(fs::read_dir(engine.shared.path.join(TABLES)).unwrap().count(), 2);
+    drop(engine);
+    assert_eq!(all(&open(home.path()).unwrap()).unwrap(), expected);
 }
 
 /// Earlier releases flushed tables without compression, and with a filter of one block.
@@ -122,7 +182,7 @@ fn damage_is_reported_or_harmless() {
     }
     let (expected, path) = (all(&engine).unwrap(), engine.shared.path.clone());
     drop(engine);
-    let entries = [path.join(open::TABLES), path].map(|directory| fs::read_dir(directory).unwrap());
+    let entries = [path.join(TABLES), path].map(|directory| fs::read_dir(directory).unwrap());
     let files = entries.into_iter().flatten().map(|file| file.unwrap().path()).filter(|file| file.is_file());
     let files: Vec<_> = files.map(|file| (fs::read(&file).unwrap(), file)).collect();
     let check = |what: String| {
