@@ -112,6 +112,7 @@ impl Cluster {
         } else {
             Processes::new(options)?
         };
+        processes.use_default_cache();
         if setup.has_faults_files {
             processes.use_faults_files();
         }

@@ -73,7 +73,7 @@ func startCluster(dir, host string, size int, flags string) *cluster {
 	}
 
 	for i := range size {
-		const serve = "serve --name n%d --data-dir n%[1]d --listen-client %s:174%[1]d0 --listen-node %s:174%[1]d1 " +
+		const serve = "serve --cache-bytes 64MiB --name n%d --data-dir n%[1]d --listen-client %s:174%[1]d0 --listen-node %s:174%[1]d1 " +
 			"--listen-http %s:174%[1]d2 --initial-cluster %[3]s --stop-on-stdin-close --log error %s"
 		node := command(dir, program, fmt.Sprintf(serve, i, host, strings.Join(members, ","), flags))
 		node.Stderr = os.Stderr

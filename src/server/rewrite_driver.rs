@@ -49,7 +49,7 @@ const RECOVERY_TIME: Duration = Duration::from_secs(14 * 60);
 /// The pause after a copy has failed for another reason than its size.
 const FAILURE_PAUSE: Duration = Duration::from_secs(600);
 /// The copy has a cache of its own. It is given up when the node uses this much of its memory limit.
-const MEMORY_PERCENT_MAX: u64 = 90;
+pub(crate) const MEMORY_PERCENT_MAX: u64 = 90;
 /// A request raises the floors of the shards that have had no entry for this time.
 const IDLE_TIME: Duration = Duration::from_secs(10);
 const RAISED_AT_ONCE: usize = 64;

@@ -60,6 +60,8 @@ pub struct Processes {
     relay: Option<Relay>,
     /// Whether the nodes read a file with faults.
     has_faults_files: bool,
+    /// Whether each node chooses its cache as if it were alone on the machine.
+    has_default_cache: bool,
 }
 
 #[derive(Debug)]
@@ -123,7 +125,13 @@ impl Processes {
     fn with(options: Options, namespaces: Vec<Namespace>, relay: Option<Relay>) -> io::Result<Processes> {
         assert_eq!(namespaces.len(), options.nodes, "each node has one namespace");
         let ports = free_ports(PORTS * options.nodes)?;
-        let mut processes = Processes { options, nodes: Vec::new(), relay, has_faults_files: false };
+        let mut processes = Processes {
+            options,
+            nodes: Vec::new(),
+            relay,
+            has_faults_files: false,
+            has_default_cache: false,
+        };
         for (namespace, ports) in namespaces.into_iter().zip(ports.chunks_exact(PORTS)) {
             processes.put(namespace, ports, None)?;
         }
@@ -206,6 +214,11 @@ impl Processes {
         &self.nodes[node].data
     }
 
+    /// Lets the nodes choose their caches. Otherwise they get small ones, since they share the machine.
+    pub fn use_default_cache(&mut self) {
+        self.has_default_cache = true;
+    }
+
     /// Starts a stopped node, always with the same flags.
     pub fn start(&mut self, node: usize) -> io::Result<()> {
         let membership = self.membership(node);
@@ -214,6 +227,9 @@ impl Processes {
             let path = self.faults_file(node).display().to_string();
             arguments.extend(["--faults-file".to_owned(), path]);
         }
+        // As a variable, so that a flag can replace it.
+        let has_own_cache = self.has_default_cache || std::env::var_os(CACHE_VARIABLE).is_some();
+        let cache = if has_own_cache { None } else { Some((CACHE_VARIABLE, "64MiB")) };
         let number = node;
         let node = &mut self.nodes[node];
         arguments.extend(node.arguments.iter().cloned());
@@ -236,6 +252,7 @@ impl Processes {
             // Ctrl-C must only reach this process, which then stops the nodes.
             .process_group(0)
             .env("RUST_BACKTRACE", "1")
+            .envs(cache)
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()?;
@@ -464,6 +481,7 @@ const POLL: Duration = Duration::from_millis(30);
 const STATUS_DEADLINE: Duration = Duration::from_secs(1);
 /// Number of log lines in an error message.
 const LINES_SHOWN: usize = 40;
+const CACHE_VARIABLE: &str = "QUORATE_CACHE_BYTES";
 /// Number of errors that are shown before them.
 const ERRORS_SHOWN: usize = 5;
 

@@ -83,7 +83,7 @@ fn every_option_is_a_flag_and_a_variable_and_its_help_shows_the_default() {
         let mut arguments = command.get_arguments();
         arguments.find(|argument| argument.get_id() == key).unwrap().get_help().unwrap().to_string()
     };
-    assert!(help("cache_bytes").ends_with("[default: 64MiB]"), "{}", help("cache_bytes"));
+    assert!(help("log_cache_bytes").ends_with("[default: 64MiB]"), "{}", help("log_cache_bytes"));
     assert!(help("log_entries_kept").ends_with("[default: 10000]"), "{}", help("log_entries_kept"));
     assert!(help("listen_etcd").ends_with("[default: the API is off]"), "{}", help("listen_etcd"));
     assert!(!help("join").contains("default"), "{}", help("join"));
@@ -97,7 +97,7 @@ fn a_flag_overrides_the_file_and_the_file_overrides_the_default() {
     );
     let options = load_with(&file, "--name n3 --cache-bytes 1GiB").unwrap();
     assert_eq!(options.name, "n3");
-    assert_eq!(options.cache_bytes, Bytes::mebi(1024));
+    assert_eq!(options.cache_bytes, Some(Bytes::mebi(1024)));
     assert_eq!(options.heartbeat_interval, Duration::from_millis(50));
     assert_eq!(options.log_spare_segments, 4);
     assert_eq!(options.log_segment_bytes, Bytes::mebi(16));

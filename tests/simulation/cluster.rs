@@ -548,6 +548,7 @@ impl Machine {
             boot: Boot {
                 node: self.id,
                 layout,
+                collectors: 1 + self.id.0 as usize % 3,
                 wal_directory: directory.join("log"),
                 directory,
                 engine,

@@ -27,6 +27,8 @@ static NEXT_SEED: AtomicU64 = AtomicU64::new(0);
 pub(super) enum Part {
     /// Gets and puts of random keys: with the stream to the leaders, and with calls to all nodes
     Requests,
+    /// The same puts after a minute of puts, in turns of 10 s
+    WarmPuts,
     /// Gets and puts while each read of a file takes 1 ms more
     SlowReads,
     /// Puts while the stored data of the replicas is compared; it is not compared in other parts
@@ -77,7 +79,7 @@ pub(crate) struct Args {
         value_enum,
         value_delimiter = ',',
         num_args = 0..,
-        default_value = "requests,slow-reads,comparison,restart,replica,removal,deletion,restore,import"
+        default_value = "requests,warm-puts,slow-reads,comparison,restart,replica,removal,deletion,restore,import"
     )]
     parts: Vec<Part>,
     /// Measured time of one turn of puts or gets

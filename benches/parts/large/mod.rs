@@ -39,6 +39,9 @@ pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
     if args.has(Part::Requests) {
         failures.note("requests", speeds::requests(&stores, args).await);
     }
+    if args.has(Part::WarmPuts) {
+        failures.note("warm puts", speeds::warm_puts(&stores, args).await);
+    }
     // The last one first: etcd needs most of the memory.
     while let Some(mut store) = stores.pop() {
         if !store.is_etcd() {

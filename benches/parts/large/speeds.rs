@@ -1,5 +1,7 @@
 //! The parts in which all stores take turns: the load, and gets and puts.
 
+use std::time::Duration;
+
 use futures::future::try_join_all;
 use quorate::commands::measure::load::Sequence;
 
@@ -10,8 +12,12 @@ use crate::client::Way;
 use crate::measure::fill::Filling;
 use crate::measure::load::Latencies;
 use crate::measure::probe;
+use crate::measure::requests::Operation;
 use crate::measure::speed::{Comparison, OpenTurn, Turn};
 use crate::stores::{Contestant, Routes, Store};
+
+const WARM_UP: Duration = Duration::from_secs(60);
+const WARM_TURN: Duration = Duration::from_secs(10);
 
 /// A store that is being filled.
 struct Loading<'a> {
@@ -49,11 +55,7 @@ pub(super) async fn rest(stores: &[Store], args: &Args) -> Result<(), Failed> {
 }
 
 pub(super) async fn requests(stores: &[Store], args: &Args) -> Result<(), Failed> {
-    let mut contestants = Vec::new();
-    for store in stores {
-        contestants.extend(store.has_stream().then(|| Contestant::new(store, Way::Stream)));
-        contestants.push(Contestant::new(store, Way::Calls));
-    }
+    let contestants = with_all_ways(stores);
     begin_speeds();
     let mut comparisons = Vec::new();
     for (name, operation) in OPERATIONS {
@@ -65,6 +67,30 @@ pub(super) async fn requests(stores: &[Store], args: &Args) -> Result<(), Failed
     begin_figures();
     stores.iter().try_for_each(|store| print_memory(store, "after the requests"))?;
     comparisons.iter().try_for_each(Comparison::check)
+}
+
+/// Puts with filled caches, and with the work that earlier puts have left.
+pub(super) async fn warm_puts(stores: &[Store], args: &Args) -> Result<(), Failed> {
+    for store in stores {
+        args.send_for(WARM_UP, Operation::Put, &store.routes().await?).await?;
+    }
+
+    let work = async |routes: &Routes, _: u64| args.send_for(WARM_TURN, Operation::Put, routes).await;
+    let comparison = Comparison::of(&with_all_ways(stores), args.turns, work).await?;
+    begin_speeds();
+    comparison.print("warm puts");
+    begin_figures();
+    stores.iter().try_for_each(|store| print_memory(store, "after the warm puts"))?;
+    comparison.check()
+}
+
+fn with_all_ways(stores: &[Store]) -> Vec<Contestant<'_>> {
+    let mut contestants = Vec::new();
+    for store in stores {
+        contestants.extend(store.has_stream().then(|| Contestant::new(store, Way::Stream)));
+        contestants.push(Contestant::new(store, Way::Calls));
+    }
+    contestants
 }
 
 impl<'a> Loading<'a> {

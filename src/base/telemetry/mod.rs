@@ -10,4 +10,5 @@ pub mod metrics;
 #[cfg(feature = "output")]
 pub mod process;
 pub mod processors;
+pub mod resources;
 pub mod traffic;

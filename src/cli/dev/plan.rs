@@ -213,6 +213,8 @@ impl Plan {
             ("--listen-node", self.address(node_index, Port::Node).to_string()),
             ("--listen-http", self.address(node_index, Port::Http).to_string()),
             ("--log-format", "text".into()),
+            // The nodes share the machine with each other and with the developer's programs.
+            ("--cache-bytes", "64MiB".into()),
         ];
         let tls_dir = self.certificates().join(self.name(node_index)).display().to_string();
         let tls = self.tls.then_some(("--tls-dir", tls_dir));

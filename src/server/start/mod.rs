@@ -2,7 +2,7 @@
 
 pub mod options;
 pub mod config;
-mod memory;
+mod sizes;
 mod timeouts;
 mod base;
 pub mod assembly;
@@ -62,6 +62,7 @@ use crate::start::listeners::{
     Ports, address, serve_api, serve_clients, serve_etcd, serve_http, serve_nodes,
 };
 use crate::start::options::Options;
+use crate::start::sizes::Sizes;
 pub use crate::start::start_error::StartError;
 use crate::start::start_error::{internal, members_failed};
 use crate::start::state_metrics::{push_metrics, push_token_metrics};
@@ -70,8 +71,8 @@ use quorate_api::wire::identity::IdentityCell;
 use quorate_api::wire::request::Channel;
 use quorate_api::wire::trace::Exporter;
 use quorate_api::wire::trace::settings::TraceSettings;
-use quorate_base::telemetry::control_groups::{ControlGroups, read_file};
 use quorate_base::telemetry::processors::Processors;
+use quorate_base::telemetry::resources::Resources;
 use quorate_base::telemetry::{log, metrics};
 use quorate_base::types::node::{Identity, Member};
 use quorate_base::types::{Incarnation, NodeId, RequestId};
@@ -146,10 +147,11 @@ pub fn start(options: Options, machine: Machine) -> LocalBoxFuture<'static, Resu
     start_parts(options, machine).boxed_local()
 }
 
-async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, StartError> {
+async fn start_parts(options: Options, machine: Machine) -> Result<Running, StartError> {
     options.validate()?;
-    let memory_limit_bytes = ControlGroups::find(&read_file).memory_limit_bytes(&read_file);
-    let sizes = fit_into_memory(&mut options, memory_limit_bytes);
+    let resources = Resources::find();
+    let memory_limit_bytes = resources.memory_limit_bytes;
+    let sizes = choose_sizes(&options, resources);
     open_files::raise_limit();
     metrics::install();
     let files = &machine.files;
@@ -216,13 +218,17 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
     // The log is opened after the engine, but read at the same time.
     let reading = offload(move || Wal::read_ahead(log_files.as_ref(), &log));
     let measuring = measure_round_trips(&options, (files, &directory), me.node, &members, &channel);
-    let (engine, (), round_trips) = join!(open_engine(&options, &directory, &machine), reading, measuring);
+    let (engine, (), round_trips) =
+        join!(open_engine(&options, &sizes, &directory, &machine), reading, measuring);
     let ((engine, kind), round_trips) = (engine?, round_trips?);
     info!(engine = %kind, duration_ms = began.elapsed().as_millis() as u64, "engine opened");
+    warn_of_rewrites(kind, &sizes, memory_limit_bytes);
     let mut boot =
         boot(&options, engine.clone(), me.node, layout, &directory, (channel, machine.clone()), &consensus);
     boot.raft = timeouts::adapt(boot.raft, round_trips.as_ref().map(|all| all.longest()));
     boot.changes = ChangeLimits::within(memory_limit_bytes.unwrap_or(u64::MAX));
+    boot.wal.cache_bytes = sizes.log_cache_bytes as usize;
+    boot.collectors = sizes.collectors;
     let leader_timeout = boot.raft.election_timeout_max;
     let mut processors = Processors::over(10);
     let assembly = Assembly {
@@ -233,7 +239,7 @@ async fn start_parts(mut options: Options, machine: Machine) -> Result<Running, 
         round_trips,
         boot,
         space: Space::new(options.free_space_reserve_bytes.0),
-        selfcheck: selfcheck_options(&options),
+        selfcheck: selfcheck_options(&options, &sizes),
         labels: options.labels.0.clone(),
         role: options.role,
         audited_prefixes: options.audit_writes.clone(),
@@ -319,27 +325,42 @@ impl Running {
     }
 }
 
-/// Adapts the caches to the limit of the node's control group. Returns all chosen sizes.
-fn fit_into_memory(options: &mut Options, limit_bytes: Option<u64>) -> memory::MemoryPlan {
-    let Some(limit_bytes) = limit_bytes else {
-        return memory::plan(options, u64::MAX);
-    };
-
-    let plan = memory::plan(options, limit_bytes);
-    let memory::MemoryPlan { cache_bytes, log_cache_bytes, request_bytes, answer_bytes, needed_bytes } = plan;
-    (options.cache_bytes, options.log_cache_bytes) = (cache_bytes, log_cache_bytes);
-    let (cache_bytes, log_cache_bytes) = (cache_bytes.0, log_cache_bytes.0);
+/// Logs the sizes, and warns if they do not fit.
+fn choose_sizes(options: &Options, resources: Resources) -> Sizes {
+    let sizes = sizes::plan(options, resources);
+    let Resources { memory_limit_bytes: limit_bytes, machine_bytes, cores } = resources;
     info!(
         limit_bytes,
-        cache_bytes, log_cache_bytes, request_bytes, answer_bytes, "sizes chosen for the memory limit"
+        machine_bytes,
+        cores,
+        cache_bytes = sizes.cache_bytes,
+        log_cache_bytes = sizes.log_cache_bytes,
+        request_bytes = sizes.request_bytes,
+        answer_bytes = sizes.answer_bytes,
+        scrub_bytes_per_second = sizes.scrub_bytes_per_second,
+        collectors = sizes.collectors,
+        "sizes chosen"
     );
-    if needed_bytes > limit_bytes {
+
+    let needed_bytes = sizes.needed_bytes;
+    if limit_bytes.is_some_and(|limit| needed_bytes > limit) {
         warn!(
             limit_bytes,
             needed_bytes, "the node may be killed under load; raise its memory limit or lower --cache-bytes"
         );
     }
-    plan
+    sizes
+}
+
+fn warn_of_rewrites(kind: EngineKind, sizes: &Sizes, limit_bytes: Option<u64>) {
+    let needed_bytes = (sizes.rewrite_bytes / rewrite_driver::MEMORY_PERCENT_MAX).saturating_mul(100);
+    if kind == EngineKind::Sled && limit_bytes.is_some_and(|limit| needed_bytes > limit) {
+        warn!(
+            limit_bytes,
+            needed_bytes,
+            "the node may lack the memory to return disk space; raise its memory limit or lower --cache-bytes"
+        );
+    }
 }
 
 fn formation_setup(options: &Options) -> Setup {
@@ -355,10 +376,10 @@ fn formation_setup(options: &Options) -> Setup {
     }
 }
 
-fn selfcheck_options(options: &Options) -> selfcheck::Options {
+fn selfcheck_options(options: &Options, sizes: &Sizes) -> selfcheck::Options {
     selfcheck::Options {
         interval: options.self_check_interval,
-        scrub_bytes_per_s: options.scrub_bytes_per_second.0,
+        scrub_bytes_per_s: sizes.scrub_bytes_per_second,
         scrub_interval: options.scrub_interval,
     }
 }
@@ -475,15 +496,16 @@ fn set_identity(
 
 async fn open_engine(
     options: &Options,
+    sizes: &Sizes,
     directory: &DataDirectory,
     machine: &Machine,
 ) -> Result<(Arc<BufferedEngine>, EngineKind), StartError> {
     let path = directory.engine();
     let reserved_bytes = Space::new(options.free_space_reserve_bytes.0).reserved_file_bytes();
-    let buffer = buffer::Options::within(reserved_bytes, options.cache_bytes.0 / 4 * 3);
+    let buffer = buffer::Options::within(reserved_bytes, sizes.merged_bytes);
     let buffer = buffer::Options { kept_files: open_files::shares().kept_files, ..buffer };
     let wanted = rewrite::Wanted { kind: options.engine, is_rewritten: options.rewrite_engine };
-    let options = disk::Options { cache_bytes: options.cache_bytes.0 };
+    let options = disk::Options { cache_bytes: sizes.cache_bytes };
     let open = move || {
         let kind = rewrite::prepare(&path, wanted, &options)?;
         BufferedEngine::on_disk(&path, &options, &buffer).map(|engine| (engine, kind))
@@ -519,7 +541,6 @@ fn boot(
         channel,
         wal: wal::Options {
             segment_bytes: options.log_segment_bytes.0,
-            cache_bytes: options.log_cache_bytes.0 as usize,
             spare_segments: options.log_spare_segments as usize,
             ..Default::default()
         },
@@ -531,6 +552,7 @@ fn boot(
             ..Default::default()
         },
         changes: ChangeLimits::default(),
+        collectors: 1,
         consensus: consensus.handle(),
         fail: exit_on_failure(),
     }

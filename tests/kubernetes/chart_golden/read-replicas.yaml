@@ -351,7 +351,7 @@ spec:
             - "--advertise-client=$(POD).db-reads-nodes.shop.svc.cluster.local:7400"
             - "--advertise-node=$(POD).db-reads-nodes.shop.svc.cluster.local:7401"
             - "--auto-join=true"
-            - "--cache-bytes=1088MiB"
+            - "--cache-bytes=576MiB"
             - "--data-dir=/data"
             - "--initial-cluster=db-0=db-0.db-nodes.shop.svc.cluster.local:7401,db-1=db-1.db-nodes.shop.svc.cluster.local:7401,db-2=db-2.db-nodes.shop.svc.cluster.local:7401"
             - "--initial-cluster-token=shop.db"

@@ -42,6 +42,7 @@ class Node:
         self.log = directory / f"{name}.log"
         self.command = [program, "serve", "--name", name, "--data-dir", directory / name]
         self.command += ["--listen-client", self.address, "--listen-node", self.node_address]
+        self.command += ["--cache-bytes", "64MiB"]
         # The node ends with this process, however that ends.
         self.command += ["--listen-http", self.http_address, "--stop-on-stdin-close"]
         self.process = None

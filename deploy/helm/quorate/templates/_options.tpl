@@ -51,7 +51,9 @@ the set have the same options.
 {{- $limit := dig "limits" "memory" "" (.Values.resources | default dict) }}
 {{- $mebibytes := mul (regexFind "^[0-9]+" $limit | atoi) (ternary 1024 1 (hasSuffix "Gi" $limit)) }}
 {{- if gt $mebibytes 1024 }}
-{{- $_ := set $options "cache_bytes" (printf "%dMiB" (add 64 (div (sub $mebibytes 1024) 5))) }}
+{{- /* sled uses 2.6 times its cache, and has two caches during a rewrite. */}}
+{{- $divisor := ternary 5 10 (eq (.Values.engine | default "") "fjall") }}
+{{- $_ := set $options "cache_bytes" (printf "%dMiB" (add 64 (div (sub $mebibytes 1024) $divisor))) }}
 {{- end }}
 {{- range $key, $value := .Values.config }}
 {{- $_ := set $options $key $value }}

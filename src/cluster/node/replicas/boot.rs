@@ -108,6 +108,8 @@ pub struct Boot {
     pub raft: raft::Options,
     /// The sizes with which watches and backups read changes.
     pub changes: ChangeLimits,
+    /// The replicas whose old versions are collected at the same time; at least 1.
+    pub collectors: usize,
     /// The runtime for the groups' tasks, which never block.
     pub consensus: Handle,
     /// Ends the process.
@@ -337,7 +339,7 @@ impl Boot {
             tasks.spawn("engine", |stop| work_off(engine, stop));
         }
         let (collected, slots) = (Arc::clone(registry), Arc::clone(slots));
-        tasks.spawn("collector", |stop| collector::run(collected, slots, stop));
+        tasks.spawn("collector", |stop| collector::run(collected, slots, self.collectors, stop));
         let (hosted, every, channel) =
             (Arc::clone(registry), self.raft.send_interval(), Arc::clone(&self.channel));
         let consensus = self.consensus.clone();
@@ -510,6 +512,7 @@ mod tests {
     ) -> Result<Stores, BootError> {
         let boot = Boot {
             changes: ChangeLimits::default(),
+            collectors: 1,
             node: NodeId(node),
             layout: InitialLayout {
                 members: Vec::new(),

@@ -30,7 +30,12 @@ const SHORT_CLEARING_STEPS: usize = 16;
 const ROUNDS_PER_IDLE_SEARCH: u64 = 30;
 
 /// Runs until `stop`. A failure ends the node, since the engine is poisoned then.
-pub async fn run(registry: Arc<Registry>, slots: Arc<Slots>, stop: CancellationToken) -> TaskResult {
+pub async fn run(
+    registry: Arc<Registry>,
+    slots: Arc<Slots>,
+    collectors: usize,
+    stop: CancellationToken,
+) -> TaskResult {
     let (mut sweep, mut rounds) = (Sweep::default(), 0_u64);
     while stop.run_until_cancelled(sleep(ROUND)).await.is_some() {
         rounds += 1;
@@ -38,14 +43,15 @@ pub async fn run(registry: Arc<Registry>, slots: Arc<Slots>, stop: CancellationT
             stop.run_until_cancelled(raise_idle(&registry)).await;
         }
         // Only applied entries raise the floors of a shard.
-        let mut replicas = VecDeque::from(sweep.next(&registry));
-        for _ in 0..COLLECTION_STEPS_MAX {
-            if replicas.is_empty() || stop.is_cancelled() {
-                break;
-            }
-            replicas = background(move || collect(replicas)).await?;
+        let replicas = sweep.next(&registry);
+        let shares =
+            (0..collectors).map(|first| replicas.iter().skip(first).step_by(collectors).cloned().collect());
+        // All steps complete, also after a failure: the engine is closed only after this task has ended.
+        let collections: Vec<_> = shares.map(|share| collect_in_steps(share, &stop)).collect();
+        drop(replicas);
+        for unfinished in join_all(collections).await {
+            unfinished?.iter().for_each(|replica| sweep.keep(replica));
         }
-        replicas.iter().for_each(|replica| sweep.keep(replica));
         clear(&slots, &stop).await?;
     }
     Ok(())
@@ -63,6 +69,20 @@ fn keeps_old_deletion(replica: &Replica) -> bool {
     let row = replica.reader().row();
     let is_idle = row.last_timestamp < replica.time_ago(Duration::from_millis(row.history_retention_ms));
     is_idle && row.floors.history < row.last_outcome
+}
+
+/// One round of a collector. Returns the replicas that may have more.
+async fn collect_in_steps(
+    mut replicas: VecDeque<Replica>,
+    stop: &CancellationToken,
+) -> Result<VecDeque<Replica>, MachineError> {
+    for _ in 0..COLLECTION_STEPS_MAX {
+        if replicas.is_empty() || stop.is_cancelled() {
+            break;
+        }
+        replicas = background(move || collect(replicas)).await?;
+    }
+    Ok(replicas)
 }
 
 /// Collects some batches, one from each replica in turn, and returns the replicas that may have more. Blocks. A replica can

@@ -174,11 +174,11 @@ impl Options {
         let minimums = [
             ("cache_bytes", self.cache_bytes, Bytes::mebi(1)),
             // The largest log entry is a request of 4 MiB with its header.
-            ("log_segment_bytes", self.log_segment_bytes, Bytes::mebi(8)),
-            ("log_cache_bytes", self.log_cache_bytes, Bytes::mebi(1)),
+            ("log_segment_bytes", Some(self.log_segment_bytes), Bytes::mebi(8)),
+            ("log_cache_bytes", Some(self.log_cache_bytes), Bytes::mebi(1)),
         ];
         for (key, value, minimum) in minimums {
-            if value < minimum {
+            if let Some(value) = value.filter(|value| *value < minimum) {
                 return rejected(key, value, format!("must be at least {minimum}"));
             }
         }

@@ -217,10 +217,10 @@ options! {
         /// Maximum number of client connections; further ones are refused
         client_connections_max: usize = CLIENT_CONNECTIONS_MAX, "COUNT";
 
-        /// Cache of the storage engine. sled uses about 2.6 times as much memory, and keys that change often use three
-        /// quarters as much. Raise it if frequently used data does not fit. The default shrinks with a memory limit
-        /// below 1 GiB
-        cache_bytes: Bytes = Bytes::mebi(64), "SIZE";
+        /// Cache of the storage engine. sled uses about 2.6 times as much memory, and twice that during a rewrite. Raise it
+        /// if frequently used data does not fit [default: 1/16 of the memory limit; without a limit, 1/32 of the
+        /// machine's memory, from 64MiB to 1GiB]
+        cache_bytes: Option<Bytes> = None, "SIZE";
 
         /// Refuse puts when less disk space than this is free. Half of it is reserved in a file, so that deletes still
         /// work when other programs fill the disk
@@ -248,8 +248,9 @@ options! {
         #[serde(with = "human_duration")]
         self_check_interval: Duration = Duration::from_secs(10), "DURATION";
 
-        /// Maximum rate at which a node reads stored data to compare replicas; 0 turns this comparison off
-        scrub_bytes_per_second: Bytes = Bytes::mebi(4), "SIZE";
+        /// Maximum rate at which a node reads stored data to compare replicas; 0 turns this comparison off [default:
+        /// 4MiB for every two cores, at most 32MiB]
+        scrub_bytes_per_second: Option<Bytes> = None, "SIZE";
 
         /// Minimum interval between two comparisons of all stored data
         #[serde(with = "human_duration")]

@@ -77,6 +77,8 @@ impl TemporaryNode {
             "text",
         ]);
         command.args(["--listen-client", &address, "--listen-node", &node, "--listen-http", &http]);
+        // The node shares the memory of this command.
+        command.args(["--cache-bytes", "64MiB"]);
         command.arg("--data-dir").arg(folder.path.join(CONTENT).join("data"));
         command.arg("--tls-dir").arg(certificates.directory(NODE_NAME));
         command.args(engine.into_iter().flat_map(|engine| ["--engine", engine]));

@@ -1,0 +1,47 @@
+//! The memory and the cores that this process may use.
+
+use std::path::Path;
+
+use crate::telemetry::control_groups::{ControlGroups, read_file};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Resources {
+    /// The limit of the container or the systemd unit.
+    pub memory_limit_bytes: Option<u64>,
+    /// The memory of the machine, which other programs may share; `None` if it is unknown.
+    pub machine_bytes: Option<u64>,
+    /// At least 1.
+    pub cores: usize,
+}
+
+impl Resources {
+    /// Asks the operating system.
+    pub fn find() -> Resources {
+        Resources {
+            memory_limit_bytes: ControlGroups::find(&read_file).memory_limit_bytes(&read_file),
+            machine_bytes: read_file(Path::new("/proc/meminfo")).as_deref().and_then(total_bytes),
+            cores: std::thread::available_parallelism().map_or(1, usize::from),
+        }
+    }
+
+    /// The limit or the memory of the machine, whichever is less.
+    pub fn memory_bytes(&self) -> Option<u64> {
+        self.memory_limit_bytes.into_iter().chain(self.machine_bytes).min()
+    }
+}
+
+fn total_bytes(meminfo: &str) -> Option<u64> {
+    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:")?.strip_suffix("kB"))?;
+    total.trim().parse::<u64>().ok()?.checked_mul(1_024)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_memory_of_the_machine_is_read_in_kibibytes() {
+        assert_eq!(total_bytes("MemTotal:       16384 kB\nMemFree: 1 kB\n"), Some(16 << 20));
+        assert_eq!(total_bytes("MemFree: 1 kB\n"), None);
+    }
+}

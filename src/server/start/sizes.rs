@@ -1,0 +1,167 @@
+//! Derives the caches, budgets and rates of a node from its memory and its cores. Pure.
+//!
+//! The sizes are estimates for a node with few shards. Watches and connections are not counted. Large answers to etcd clients have
+//! their own budget, but no memory is set aside for it: they use what the copies of writes leave free.
+
+use quorate_base::telemetry::resources::Resources;
+
+use crate::etcd::answer_budget::ANSWERS_BYTES_MAX;
+use crate::ports::request_budget::{BYTES_MAX, BYTES_MIN};
+use crate::start::options::Options;
+
+const MIB: u64 = 1024 * 1024;
+/// The program, its threads, and the engine's buffer.
+const FIXED_BYTES: u64 = 160 * MIB;
+/// A cache with its default size gets this fraction of the limit; that of the log only up to its usual size.
+const CACHE_DIVISOR: u64 = 16;
+/// Without a limit, the machine may be shared. Then the engine's cache gets this fraction of it, within the two sizes below.
+const SHARED_CACHE_DIVISOR: u64 = 32;
+const SHARED_CACHE_BYTES_MIN: u64 = 64 * MIB;
+const SHARED_CACHE_BYTES_MAX: u64 = 1_024 * MIB;
+/// The memory that sled uses for its cache, in percent of the setting.
+const SLED_CACHE_PERCENT: u64 = 260;
+/// The buffer's merged layer does not grow with the cache: a node reserves three times its size on the disk, writers wait while
+/// it is halved, and a start loads all of it, perhaps with a lower limit.
+const MERGED_BYTES_MAX: u64 = 48 * MIB;
+/// A write is in memory as a message, a log entry, a message for each follower and a batch of the engine. A leader also
+/// has the writes that other nodes forward.
+const REQUEST_COPIES: u64 = 8;
+/// Large answers get this fraction of the limit. Each is in memory up to three times while it is encoded.
+const ANSWER_DIVISOR: u64 = 16;
+/// Background work gets one share for this many cores.
+const CORES_PER_SHARE: usize = 2;
+/// More background work would mainly compete with clients for the disk.
+const SHARES_MAX: usize = 8;
+const SCRUB_BYTES_PER_SHARE: u64 = 4 * MIB;
+
+/// The sizes with which a node runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Sizes {
+    pub(crate) cache_bytes: u64,
+    /// The part of the buffer for keys that change often.
+    pub(crate) merged_bytes: u64,
+    pub(crate) log_cache_bytes: u64,
+    /// The budget of each port for clients.
+    pub(crate) request_bytes: usize,
+    /// The budget for large answers to etcd clients.
+    pub(crate) answer_bytes: usize,
+    /// The memory that these sizes need. Above the limit if that is too low.
+    pub(crate) needed_bytes: u64,
+    /// The memory during a rewrite of sled, whose copy has a second cache, with few requests.
+    pub(crate) rewrite_bytes: u64,
+    pub(crate) scrub_bytes_per_second: u64,
+    /// The replicas whose old versions are collected at the same time.
+    pub(crate) collectors: usize,
+}
+
+/// Selects the sizes. Those that the administrator has set stay.
+pub(crate) fn plan(options: &Options, resources: Resources) -> Sizes {
+    let limit_bytes = resources.memory_limit_bytes.unwrap_or(u64::MAX);
+    let cache_bytes = options.cache_bytes.map_or_else(|| default_cache_bytes(resources), |given| given.0);
+    let merged_bytes = (cache_bytes / 4 * 3).min(MERGED_BYTES_MAX);
+    let mut log_cache_bytes = options.log_cache_bytes.0;
+    if options.log_cache_bytes == Options::default().log_cache_bytes {
+        log_cache_bytes = log_cache_bytes.min(whole_mebibytes(limit_bytes / CACHE_DIVISOR));
+    }
+
+    let sled_bytes = (cache_bytes / 100).saturating_mul(SLED_CACHE_PERCENT);
+    let kept_bytes = (FIXED_BYTES + merged_bytes).saturating_add(sled_bytes).saturating_add(log_cache_bytes);
+    let copies = REQUEST_COPIES * if options.listen_etcd.is_some() { 2 } else { 1 };
+    let request_bytes =
+        (limit_bytes.saturating_sub(kept_bytes) / copies).clamp(BYTES_MIN as u64, BYTES_MAX as u64);
+
+    let shares = (resources.cores / CORES_PER_SHARE).clamp(1, SHARES_MAX);
+    let scrub_bytes_per_second = SCRUB_BYTES_PER_SHARE * shares as u64;
+    Sizes {
+        cache_bytes,
+        merged_bytes,
+        log_cache_bytes,
+        request_bytes: request_bytes as usize,
+        answer_bytes: (limit_bytes / ANSWER_DIVISOR).min(ANSWERS_BYTES_MAX as u64) as usize,
+        needed_bytes: kept_bytes.saturating_add(request_bytes * copies),
+        rewrite_bytes: kept_bytes.saturating_add(sled_bytes),
+        scrub_bytes_per_second: options
+            .scrub_bytes_per_second
+            .map_or(scrub_bytes_per_second, |given| given.0),
+        collectors: shares,
+    }
+}
+
+fn default_cache_bytes(resources: Resources) -> u64 {
+    let memory_bytes = resources.memory_bytes().unwrap_or(0);
+    if resources.memory_limit_bytes.is_some() {
+        return whole_mebibytes(memory_bytes / CACHE_DIVISOR);
+    }
+    whole_mebibytes(memory_bytes / SHARED_CACHE_DIVISOR).clamp(SHARED_CACHE_BYTES_MIN, SHARED_CACHE_BYTES_MAX)
+}
+
+fn whole_mebibytes(bytes: u64) -> u64 {
+    (bytes / MIB).max(1) * MIB
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_base::types::size::Bytes;
+
+    use super::*;
+
+    const MACHINE: Resources =
+        Resources { memory_limit_bytes: None, machine_bytes: Some(16 << 30), cores: 2 };
+
+    fn within(options: &Options, limit_mib: u64) -> Sizes {
+        plan(options, Resources { memory_limit_bytes: Some(limit_mib * MIB), ..MACHINE })
+    }
+
+    /// The two caches and the budget of requests in MiB, and whether the limit is enough.
+    fn planned(options: &Options, limit_mib: u64) -> (u64, u64, u64, bool) {
+        let sizes = within(options, limit_mib);
+        let is_enough = sizes.needed_bytes <= limit_mib * MIB;
+        (sizes.cache_bytes / MIB, sizes.log_cache_bytes / MIB, sizes.request_bytes as u64 / MIB, is_enough)
+    }
+
+    #[test]
+    fn default_caches_and_requests_follow_the_limit_up_to_the_memory_of_the_machine() {
+        let options = Options::default();
+        assert_eq!(planned(&options, 1 << 30), (1_024, 64, 256, true));
+        assert_eq!(planned(&options, 4_096), (256, 64, 256, true));
+        assert_eq!(planned(&options, 1_024), (64, 64, 73, true));
+        assert_eq!(planned(&options, 512), (32, 32, 26, true));
+        assert_eq!(planned(&options, 320), (20, 20, 9, true));
+        assert_eq!(planned(&options, 256), (16, 16, 8, false));
+
+        assert_eq!(
+            [512, 1 << 30].map(|limit| within(&options, limit).answer_bytes as u64 / MIB),
+            [32, 1_024]
+        );
+        assert_eq!([512, 4_096].map(|limit| within(&options, limit).merged_bytes / MIB), [24, 48]);
+        assert_eq!([512, 4_096].map(|limit| within(&options, limit).rewrite_bytes / MIB), [382, 1_603]);
+    }
+
+    #[test]
+    fn without_a_limit_the_cache_takes_a_small_part_of_the_machine() {
+        let cache_mib = |machine_bytes| {
+            plan(&Options::default(), Resources { machine_bytes, ..MACHINE }).cache_bytes / MIB
+        };
+        assert_eq!([None, Some(1 << 30), Some(16 << 30), Some(1 << 40)].map(cache_mib), [64, 64, 512, 1_024]);
+    }
+
+    #[test]
+    fn rates_grow_with_the_cores() {
+        let rates = |cores| {
+            let sizes = plan(&Options::default(), Resources { cores, ..MACHINE });
+            (sizes.scrub_bytes_per_second / MIB, sizes.collectors)
+        };
+        assert_eq!([1, 2, 8, 64].map(rates), [(4, 1), (4, 1), (16, 4), (32, 8)]);
+    }
+
+    #[test]
+    fn sizes_that_the_administrator_has_set_stay() {
+        let with_cache =
+            |mebibytes| Options { cache_bytes: Some(Bytes::mebi(mebibytes)), ..Options::default() };
+        assert_eq!(planned(&with_cache(128), 512), (128, 32, 8, false));
+        assert_eq!(planned(&with_cache(64), 4_096), (64, 64, 256, true));
+
+        let options = Options { scrub_bytes_per_second: Some(Bytes::mebi(4)), ..Options::default() };
+        assert_eq!(plan(&options, Resources { cores: 64, ..MACHINE }).scrub_bytes_per_second, 4 * MIB);
+    }
+}
