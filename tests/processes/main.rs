@@ -8,6 +8,7 @@ mod audit;
 mod auto_join;
 mod backup;
 mod backup_run;
+mod large_manifest;
 mod chaos;
 mod cluster;
 mod company;

@@ -30,10 +30,10 @@ use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
 use tonic::codegen::Service;
-use tonic::codegen::http::header::{PROXY_AUTHORIZATION, RETRY_AFTER};
+use tonic::codegen::http::header::{CONTENT_LENGTH, PROXY_AUTHORIZATION, RETRY_AFTER};
 use tonic::codegen::http::uri::Scheme;
 use tonic::codegen::http::{Request, Uri};
 
@@ -41,10 +41,11 @@ use crate::wire::tls::configs;
 use crate::wire::tls::stream::Stream;
 
 const CONNECT_MAX: Duration = Duration::from_secs(10);
-/// Time limit for a request. 32 MiB need it at 1 Mbit/s.
-const REQUEST_MAX: Duration = Duration::from_secs(300);
-/// Longest response.
-const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Time limit for a request, for each of these parts of its longer body. That suffices at 1 Mbit/s.
+const PART_TIME_MAX: Duration = Duration::from_secs(300);
+const PART_BYTES: u64 = 32 * 1024 * 1024;
+/// Longest response, unless the caller allows more.
+const RESPONSE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 #[derive(Debug, Clone)]
 pub struct HttpRequest {
@@ -72,6 +73,7 @@ pub struct HttpClient {
     client: Client<Connector, Full<Bytes>>,
     /// The proxy for requests without TLS. With TLS, the proxy only connects.
     forwarding: Option<Intercept>,
+    response_bytes_max: u64,
 }
 
 impl HttpClient {
@@ -101,31 +103,48 @@ impl HttpClient {
         sockets.set_connect_timeout(Some(CONNECT_MAX));
         let forwarding = proxy.clone().filter(|_| !with_tls);
         let client = Client::builder(TokioExecutor::new()).build(Connector { sockets, proxy, tls });
-        Ok(HttpClient { client, forwarding })
+        Ok(HttpClient { client, forwarding, response_bytes_max: RESPONSE_BYTES_MAX })
+    }
+
+    /// The same client with another limit for the length of responses.
+    pub fn with_response_bytes_max(self, response_bytes_max: u64) -> HttpClient {
+        HttpClient { response_bytes_max, ..self }
     }
 
     /// Sends a request. The error is the reason why there is no response.
     pub async fn send(&self, request: HttpRequest) -> Result<HttpResponse, String> {
-        let exchange = async {
-            let mut message = Request::builder().method(request.method).uri(request.url);
-            for (name, value) in request.headers {
-                message = message.header(name, value);
-            }
-            if let Some(password) = self.forwarding.as_ref().and_then(Intercept::basic_auth) {
-                message = message.header(PROXY_AUTHORIZATION, password);
-            }
-            let message = message.body(Full::new(request.body)).map_err(|error| error.to_string())?;
-            let response = self.client.request(message).await.map_err(|error| first_cause(&error))?;
-            let status = response.status().as_u16();
-            let retry_after =
-                response.headers().get(RETRY_AFTER).and_then(|it| it.to_str().ok()).map(str::to_owned);
-            let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-            let body = body.map_err(|error| first_cause(&*error))?.to_bytes();
-            Ok(HttpResponse { status, retry_after, body })
-        };
-        let late = |_| format!("the request took longer than {} s", REQUEST_MAX.as_secs());
-        timeout(REQUEST_MAX, exchange).await.map_err(late)?
+        let began = Instant::now();
+        let sent_bytes = request.body.len() as u64;
+        let mut message = Request::builder().method(request.method).uri(request.url);
+        for (name, value) in request.headers {
+            message = message.header(name, value);
+        }
+        if let Some(password) = self.forwarding.as_ref().and_then(Intercept::basic_auth) {
+            message = message.header(PROXY_AUTHORIZATION, password);
+        }
+        let message = message.body(Full::new(request.body)).map_err(|error| error.to_string())?;
+
+        let response = in_time(began, sent_bytes, self.client.request(message)).await?;
+        let response = response.map_err(|error| first_cause(&error))?;
+        let status = response.status().as_u16();
+        let header = |name| response.headers().get(name).and_then(|it| it.to_str().ok());
+        let retry_after = header(RETRY_AFTER).map(str::to_owned);
+        let announced_bytes: u64 = header(CONTENT_LENGTH).and_then(|it| it.parse().ok()).unwrap_or(0);
+
+        let longer_bytes = sent_bytes.max(announced_bytes.min(self.response_bytes_max));
+        let body =
+            Limited::new(response.into_body(), self.response_bytes_max.try_into().unwrap_or(usize::MAX));
+        let body = in_time(began, longer_bytes, body.collect()).await?;
+        Ok(HttpResponse { status, retry_after, body: body.map_err(|error| first_cause(&*error))?.to_bytes() })
     }
+}
+
+/// Waits for a step of a request whose longer body has these bytes.
+async fn in_time<T>(began: Instant, bytes: u64, step: impl Future<Output = T>) -> Result<T, String> {
+    let limit = PART_TIME_MAX * bytes.div_ceil(PART_BYTES).max(1) as u32;
+    timeout_at(began + limit, step)
+        .await
+        .map_err(|_| format!("the request took longer than {} s", limit.as_secs()))
 }
 
 fn parse(url: &str) -> Result<Uri, String> {

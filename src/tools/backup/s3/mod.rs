@@ -22,6 +22,8 @@ use crate::backup::s3::answer::Listing;
 use crate::backup::s3::credentials::Source;
 use crate::backup::s3::signature::{Request, encode, headers, query};
 
+/// The largest object that S3 accepts in one upload. So whatever was written can be read.
+const OBJECT_BYTES_MAX: u64 = 5 << 30;
 /// Attempts of a request, with pauses of about 3 s in total.
 const ATTEMPTS_MAX: u32 = 5;
 /// Attempts of an upload, with pauses of about 40 s in total: after a failure, the whole backup starts anew.
@@ -140,7 +142,7 @@ impl Bucket {
         Ok(Bucket {
             name: name.to_owned(),
             folder: if folder.is_empty() { String::new() } else { format!("{folder}/") },
-            http: HttpClient::new(&address.endpoint)?,
+            http: HttpClient::new(&address.endpoint)?.with_response_bytes_max(OBJECT_BYTES_MAX),
             address,
             region: address::region(&set),
             credentials,
