@@ -183,13 +183,13 @@ impl Reader {
             nodes: vec![Node { address: self.address.clone(), kv, admin }],
             survey,
             after,
-            store: &store,
+            store: store.clone(),
             folder: ("cluster".to_owned(), "backup".to_owned()),
             throttle: Default::default(),
-            report: &|_, _| (),
+            ranges_max: 2,
             last_file: 0.into(),
         };
-        let copied = copier.copy(&KeyRange::ALL).await.ok();
+        let copied = copier.copy(&KeyRange::ALL, |_| {}).await.ok();
         let copied = copied.filter(|copied| copied.missing.is_empty() && copied.outside.is_empty())?;
         if self.recovery().await? != *recovery {
             return None;

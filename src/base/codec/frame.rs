@@ -53,7 +53,7 @@ impl FrameWriter {
 }
 
 /// Checks the chunks of one snapshot as they arrive.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct FrameReader {
     number: u32,
 }

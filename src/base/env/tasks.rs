@@ -16,9 +16,10 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::task::{JoinHandle, yield_now};
+use tokio::task::{JoinError, JoinHandle, yield_now};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::env::lifetime::Lifetime;
 use crate::env::rng;
@@ -50,6 +51,21 @@ where
     match Lifetime::current() {
         Some(life) => runtime.spawn(life.run(work)),
         None => runtime.spawn(work),
+    }
+}
+
+/// Runs work in a task of its own, so that it can use another core. Dropping the future ends the task.
+pub async fn in_parallel<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
+    output_of(AbortOnDropHandle::new(spawn(work)).await).await
+}
+
+/// Continues the panic of a task.
+async fn output_of<T>(joined: Result<T, JoinError>) -> T {
+    match joined.map_err(JoinError::try_into_panic) {
+        Ok(done) => done,
+        Err(Ok(panic)) => resume_unwind(panic),
+        // The runtime is shutting down. No caller is left.
+        Err(Err(_)) => std::future::pending().await,
     }
 }
 
@@ -206,14 +222,7 @@ async fn offload_boxed<T: Send + 'static>(work: Box<dyn FnOnce() -> T + Send>) -
         let_other_tasks_run().await;
         return done;
     }
-    match tokio::task::spawn_blocking(work).await {
-        Ok(done) => done,
-        Err(error) => match error.try_into_panic() {
-            Ok(panic) => resume_unwind(panic),
-            // The runtime is shutting down and has not started the work. No caller is left.
-            Err(_) => std::future::pending().await,
-        },
-    }
+    output_of(tokio::task::spawn_blocking(work).await).await
 }
 
 /// Like [`offload`], for work that can wait. Afterwards it pauses for three times as long as the work had to

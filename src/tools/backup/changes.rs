@@ -95,7 +95,7 @@ impl Unread<'_> {
     ) -> Result<(), ReadError> {
         let ((backup, file), wanted) = (self.file, self.keys.clone());
         let mut last: Option<Key> = None;
-        while let Some(batch) = reader.batch().map_err(|reason| backup.damaged(file, reason))? {
+        while let Some(batch) = backup.next_batch(file, &mut reader).await? {
             for change in
                 batch.into_iter().filter(|change| change.version <= at && wanted.contains(&change.key))
             {
@@ -107,7 +107,6 @@ impl Unread<'_> {
                 }
                 span.add(change);
             }
-            tokio::task::yield_now().await;
         }
         self.keys.end = last.map_or(Some(wanted.start), |last| KeyRange::of_key(&last).end);
         Ok(())

@@ -8,14 +8,17 @@
 //! that time, it reads all keys. Neighboring ranges without changes share one empty file.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures::stream;
 use futures::stream::{StreamExt, TryStreamExt};
+use tokio::sync::mpsc;
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::ReadChanges;
+use quorate_base::env::tasks::{in_parallel, offload};
 use quorate_base::env::throttle::SnapshotThrottle;
 use quorate_base::types::keyspace::in_etcd_keyspace;
 use quorate_base::types::request::{KeyVersion, ReadKind};
@@ -40,8 +43,8 @@ const REPLICA_WAIT: Duration = Duration::from_secs(2);
 const GROUPS_MAX: usize = 64;
 /// Ranges that are copied at the same time from each node.
 const GROUPS_OF_A_NODE: usize = 2;
-/// The same for all nodes together. Each range has a file in memory, and one thread compresses them all.
-const GROUPS_AT_ONCE_MAX: usize = 6;
+/// Pages that were read, but not reported yet. Full: the ranges wait.
+const UNREPORTED_PAGES_MAX: usize = 64;
 
 /// Connections that begin at one node.
 pub struct Node {
@@ -54,7 +57,7 @@ pub struct Node {
 }
 
 /// A running copy.
-pub struct Copier<'a> {
+pub struct Copier {
     /// The nodes that answer; at least one.
     pub nodes: Vec<Node>,
     /// The timestamp and the shards.
@@ -62,14 +65,21 @@ pub struct Copier<'a> {
     /// Copies only the changes since this timestamp; `ZERO`: all keys.
     pub after: Timestamp,
     /// The storage. Its newest key encrypts the files.
-    pub store: &'a Store,
+    pub store: Store,
     /// The id of the cluster and the name of the backup.
     pub folder: (String, String),
     /// Limits the rate of all reads together.
     pub throttle: SnapshotThrottle,
-    /// Called with the numbers of records and bytes that were read.
-    pub report: &'a (dyn Fn(u64, u64) + Sync),
+    /// The most ranges that are copied at the same time, each by a task of its own.
+    pub ranges_max: usize,
     pub last_file: AtomicU32,
+}
+
+/// The size of a page that was read.
+#[derive(Debug, Clone, Copy)]
+pub struct PageRead {
+    pub records: u64,
+    pub bytes: u64,
 }
 
 /// What was copied.
@@ -99,23 +109,36 @@ struct Source {
     problem: Option<(String, bool)>,
 }
 
-impl Copier<'_> {
-    pub async fn copy(&self, range: &KeyRange) -> Result<Copied> {
+impl Copier {
+    pub async fn copy(self, range: &KeyRange, mut report: impl FnMut(PageRead)) -> Result<Copied> {
         let snapshots = Snapshots::new(self.nodes[0].kv.clone(), self.nodes[0].admin.clone());
         let from = if self.after == Timestamp::ZERO { self.survey.at } else { self.after };
-        Hold::new(snapshots, &self.survey, range.clone(), from).during(self.copy_groups(range)).await
+        let hold = Hold::new(snapshots, &self.survey, range.clone(), from);
+
+        let (pages, mut unreported) = mpsc::channel(UNREPORTED_PAGES_MAX);
+        let reporting = async {
+            while let Some(page) = unreported.recv().await {
+                report(page);
+            }
+        };
+        futures::future::join(hold.during(Arc::new(self).copy_groups(range, pages)), reporting).await.0
     }
 
-    async fn copy_groups(&self, range: &KeyRange) -> Result<Copied> {
+    async fn copy_groups(self: Arc<Self>, range: &KeyRange, pages: mpsc::Sender<PageRead>) -> Result<Copied> {
         let starts = self.survey.shards.iter().map(|shard| &shard.shard.range.start);
         let starts = starts.chain(self.survey.silent.iter().map(|(silent, _)| &silent.start));
         let groups = groups(range, starts.cloned().collect());
         let copies = groups.into_iter().enumerate().map(|(number, group)| {
-            let node = &self.nodes[number % self.nodes.len()];
-            Group { copier: self, node, copied: Copied::default(), draft: None }.copy(group)
+            let copier = Arc::clone(&self);
+            let pages = pages.clone();
+            in_parallel(async move {
+                let node = &copier.nodes[number % copier.nodes.len()];
+                Group { copier: &copier, node, pages, copied: Copied::default(), draft: None }
+                    .copy(group)
+                    .await
+            })
         });
-        let copies =
-            stream::iter(copies).buffered(GROUPS_AT_ONCE_MAX.min(GROUPS_OF_A_NODE * self.nodes.len()));
+        let copies = stream::iter(copies).buffered(self.ranges_at_once());
         let mut all = copies
             .try_fold(Copied::default(), async |mut all, group| {
                 all.files.extend(group.files);
@@ -135,9 +158,17 @@ impl Copier<'_> {
         Ok(all)
     }
 
+    /// Nodes without a replica only pass requests on, so they do not count.
+    fn ranges_at_once(&self) -> usize {
+        let replicas = self.survey.shards.iter().flat_map(|shard| &shard.shard.replicas);
+        let holders: BTreeSet<_> = replicas.map(|replica| replica.node).collect();
+        (GROUPS_OF_A_NODE * holders.len().clamp(1, self.nodes.len())).min(self.ranges_max)
+    }
+
     /// Stores a file that ends before the key `end`.
     async fn write(&self, draft: Draft, end: Option<Key>) -> Result<FileEntry> {
-        let file = draft.writer.finish(self.store.keys().newest());
+        let key = self.store.keys().newest().cloned();
+        let file = offload(move || draft.writer.finish(key.as_ref())).await;
         let number = self.last_file.fetch_add(1, Ordering::Relaxed) + 1;
         let name = format!("{number:05}.data");
         let (cluster, backup) = &self.folder;
@@ -153,14 +184,8 @@ impl Copier<'_> {
             records: file.records,
             bytes: file.bytes.len() as u64,
             longest_key: file.longest_key,
-            sha256: file.sha256(),
+            sha256: offload(move || file.sha256()).await,
         })
-    }
-
-    /// Waits as long as the rate requires.
-    async fn count(&self, records: u64, bytes: usize) {
-        self.throttle.wait_for(bytes).await;
-        (self.report)(records, bytes as u64);
     }
 }
 
@@ -196,8 +221,9 @@ fn joined(ranges: Vec<KeyRange>) -> Vec<KeyRange> {
 
 /// Copies consecutive shards.
 struct Group<'a> {
-    copier: &'a Copier<'a>,
+    copier: &'a Copier,
     node: &'a Node,
+    pages: mpsc::Sender<PageRead>,
     copied: Copied,
     draft: Option<Draft>,
 }
@@ -357,9 +383,12 @@ impl Group<'_> {
     /// Adds a page to the current file, and begins another one when it is full.
     async fn add(&mut self, mut items: Vec<KeyVersion>) -> Result<()> {
         items.retain(|item| !standby::is_internal_key(&item.key));
-        let sizes = items.iter().map(KeyVersion::bytes);
+        let bytes: usize = items.iter().map(KeyVersion::bytes).sum();
+        self.copier.throttle.wait_for(bytes).await;
+        // The receiver is gone only if the backup was cancelled.
+        let _ = self.pages.send(PageRead { records: items.len() as u64, bytes: bytes as u64 }).await;
+
         self.copied.has_ttls |= items.iter().any(|item| item.ttl.is_some());
-        self.copier.count(items.len() as u64, sizes.sum()).await;
         let mut of_etcd: Vec<&[u8]> =
             items.iter().filter_map(|item| Some(in_etcd_keyspace(&item.key)?.0)).collect();
         of_etcd.dedup();

@@ -157,6 +157,7 @@ impl FileWriter {
 }
 
 /// Reads a file batch by batch and checks that its records are in `range` and in order. Errors are sentences.
+#[derive(Clone)]
 pub struct FileReader {
     frames: FrameReader,
     bytes: Bytes,
@@ -188,6 +189,11 @@ impl FileReader {
     /// The number of bytes that were not read yet.
     pub fn bytes_left(&self) -> usize {
         self.bytes.len()
+    }
+
+    /// Whether the end of the file was read.
+    pub fn is_complete(&self) -> bool {
+        self.is_complete
     }
 
     fn frame(&mut self) -> Result<(FrameKind, Bytes), String> {

@@ -1,4 +1,4 @@
-//! Finds and reads backups. Every file is compared with the manifest before its records are used.
+//! Finds backups and reads their manifests.
 //!
 //! Other users, lifecycle rules and persons change a place. So a backup that cannot be used is an error only if it is the
 //! wanted one, and its manifest counts only in its own folder and with its files.
@@ -7,7 +7,6 @@ use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use futures::future::ready;
 use futures::stream;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
@@ -18,7 +17,6 @@ use quorate_client::snapshot::Survey;
 
 use crate::backup::catalog::{Candidate, Content, Finding, Folder};
 use crate::backup::chain::{Backup, Chain};
-use crate::backup::file::{FileReader, sha256};
 use crate::backup::keys::BackupKey;
 use crate::backup::manifest::{FileEntry, MANIFEST, Manifest};
 use crate::backup::recovery::Recovery;
@@ -554,32 +552,12 @@ impl Backup {
         let needs = |key: &str| ReadError::NeedsKey { backup: self.folder.name.clone(), key: key.to_owned() };
         self.lacking_key().map(needs).map_or(Ok(()), Err)
     }
-
-    /// Reads a file as it is stored, and compares it with the manifest. Needs no key.
-    pub async fn stored_file(&self, store: &Store, file: &FileEntry) -> Result<Bytes, ReadError> {
-        let content = store.read(&self.folder.path(&file.name)).await?;
-        let content = content.ok_or_else(|| self.damaged(file, "is missing"))?;
-        if content.len() as u64 != file.bytes || sha256(&content) != file.sha256 {
-            return Err(self.damaged(file, "differs from the manifest"));
-        }
-        Ok(content)
-    }
-
-    /// Reads a file, compares it with the manifest, and decrypts it.
-    pub async fn file(&self, store: &Store, file: &FileEntry) -> Result<FileReader, ReadError> {
-        self.check_key()?;
-        let mut content = self.stored_file(store, file).await?;
-        if let Some(key) = &self.key {
-            let opened = key.open(content.into(), b"");
-            content = opened.ok_or_else(|| self.damaged(file, "cannot be decrypted"))?.into();
-        }
-        let reader = FileReader::open(content, file.range(), file.to, !file.is_full());
-        reader.map_err(|reason| self.damaged(file, reason))
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
     use crate::backup::manifest::FORMAT;
     use quorate_base::types::Key;

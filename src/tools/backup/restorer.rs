@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::ops::AddAssign;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt;
@@ -54,10 +55,10 @@ pub struct Replacement {
 }
 
 /// Stores the records whose keys are absent. The records must be in key order.
-pub async fn store_absent(kv: &Kv, window: &Window, records: Vec<KeyVersion>) -> Result<Stored> {
+pub async fn store_absent(kv: Kv, window: Arc<Window>, records: Vec<KeyVersion>) -> Result<Stored> {
     let total = records.len() as u64;
-    let absent = absent(kv, records, WAIT).await?;
-    let stored = (absent.len() - replace(kv, window, absent, Duration::ZERO).await?.len()) as u64;
+    let absent = absent(&kv, records, WAIT).await?;
+    let stored = (absent.len() - replace(&kv, &window, absent, Duration::ZERO).await?.len()) as u64;
     Ok(Stored { stored, skipped: total - stored })
 }
 

@@ -57,7 +57,7 @@ struct StateReader<'a> {
 
 impl StateReader<'_> {
     async fn next_batch(&mut self) -> Result<Option<Batch>, ReadError> {
-        // Decoding a file must not delay the other work of the task.
+        // Many changes must not delay the other work of the task.
         tokio::task::yield_now().await;
         while self.batch.bytes < BATCH_BYTES && !(self.open.is_empty() && self.closed.is_empty()) {
             match self.open.front_mut() {
@@ -97,7 +97,7 @@ struct PartReader<'a> {
 impl PartReader<'_> {
     /// Adds the next key to the batch, unless it is deleted. Returns false at the end of the part.
     async fn add_next(&mut self, changes: &mut Changes<'_>, batch: &mut Batch) -> Result<bool, ReadError> {
-        self.decode(batch)?;
+        self.decode(batch).await?;
         let Part { range, full: (_, file) } = &self.part;
         let next = self.records.as_slice().first();
         let change = changes.next_if(|key| match next {
@@ -126,10 +126,10 @@ impl PartReader<'_> {
     }
 
     /// Makes sure that `records` is empty only at the end of the file.
-    fn decode(&mut self, batch: &mut Batch) -> Result<(), ReadError> {
+    async fn decode(&mut self, batch: &mut Batch) -> Result<(), ReadError> {
         let (backup, file) = self.part.full;
-        while self.records.as_slice().is_empty() {
-            let records = self.file.batch().map_err(|reason| backup.damaged(file, reason))?;
+        while self.records.as_slice().is_empty() && !self.file.is_complete() {
+            let records = backup.next_batch(file, &mut self.file).await?;
             let read_bytes = file.bytes - self.file.bytes_left() as u64;
             batch.file_bytes += read_bytes - mem::replace(&mut self.counted_bytes, read_bytes);
             let Some(mut records) = records else {

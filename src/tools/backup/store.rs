@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -17,9 +18,9 @@ use crate::backup::manifest::MANIFEST;
 use crate::backup::s3::{Bucket, BucketError, Cause};
 
 /// The storage at a URL, with the keys for its backups. It reads and writes files as they are.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Store {
-    kind: Kind,
+    kind: Arc<Kind>,
     keys: Keys,
 }
 
@@ -79,7 +80,7 @@ impl Store {
                 "{scheme}:// is not supported; backups can be stored in a directory or at s3://BUCKET/PATH"
             )),
         };
-        Ok(Store { kind: kind?, keys: Keys::default() })
+        Ok(Store { kind: Arc::new(kind?), keys: Keys::default() })
     }
 
     /// The same storage for encrypted backups.
@@ -93,7 +94,7 @@ impl Store {
 
     /// Creates the directory if it is missing. A bucket must exist.
     pub async fn create(&self) -> Result<(), StoreError> {
-        match &self.kind {
+        match &*self.kind {
             Kind::Directory(directory) => Ok(directory.create().await?),
             Kind::Bucket(_) => Ok(()),
         }
@@ -101,7 +102,7 @@ impl Store {
 
     /// What the user should know after a backup was written.
     pub fn warning(&self) -> Option<String> {
-        match &self.kind {
+        match &*self.kind {
             Kind::Directory(directory) => directory.exposure(),
             Kind::Bucket(_) => None,
         }
@@ -109,7 +110,7 @@ impl Store {
 
     /// The files in a scope, in any order.
     pub async fn listing(&self, scope: &Scope) -> Result<Listing, StoreError> {
-        match &self.kind {
+        match &*self.kind {
             Kind::Directory(directory) => Ok(directory.list(scope).await?),
             Kind::Bucket(bucket) => Ok(Listing { files: bucket.list(scope).await?, ..Listing::default() }),
         }
@@ -155,7 +156,7 @@ impl Store {
 
     /// The content of a file; `None` if it does not exist.
     pub async fn read(&self, name: &str) -> Result<Option<Bytes>, StoreError> {
-        match &self.kind {
+        match &*self.kind {
             Kind::Directory(directory) => Ok(directory.read(name).await?),
             Kind::Bucket(bucket) => Ok(bucket.read(name).await?),
         }
@@ -163,7 +164,7 @@ impl Store {
 
     /// Writes a file. It is complete and durable on return, or does not exist under its name.
     pub async fn write(&self, name: &str, content: Bytes) -> Result<(), StoreError> {
-        match &self.kind {
+        match &*self.kind {
             Kind::Directory(directory) => Ok(directory.write(name, content).await?),
             Kind::Bucket(bucket) => Ok(bucket.write(name, content).await?),
         }
@@ -171,7 +172,7 @@ impl Store {
 
     /// Deletes a file. In a directory, also deletes its folder if that is empty then.
     pub async fn delete(&self, name: &str) -> Result<(), StoreError> {
-        match &self.kind {
+        match &*self.kind {
             Kind::Directory(directory) => Ok(directory.delete(name).await?),
             Kind::Bucket(bucket) => Ok(bucket.delete(name).await?),
         }

@@ -131,7 +131,7 @@ async fn read_file(
     key: &Key,
 ) -> Result<Vec<KeyVersion>, ReadError> {
     let (mut reader, mut versions) = (backup.file(store, file).await?, Vec::new());
-    while let Some(batch) = reader.batch().map_err(|reason| backup.damaged(file, reason))? {
+    while let Some(batch) = backup.next_batch(file, &mut reader).await? {
         let is_passed = batch.last().is_some_and(|last| last.key > key);
         versions.extend(batch.into_iter().filter(|record| record.key == key));
         if is_passed {

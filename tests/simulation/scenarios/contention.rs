@@ -338,13 +338,13 @@ fn a_backup_without_a_majority_copies_a_shard_as_of_before_its_undecided_write()
             nodes: vec![Node { address: survivor.to_string(), kv, admin }],
             survey,
             after: Timestamp::ZERO,
-            store: &store,
+            store,
             folder: ("cluster".to_owned(), "backup".to_owned()),
             throttle: SnapshotThrottle::default(),
-            report: &|_, _| {},
+            ranges_max: 2,
             last_file: 0.into(),
         };
-        let copied = copier.copy(&KeyRange::ALL).await.unwrap();
+        let copied = copier.copy(&KeyRange::ALL, |_| {}).await.unwrap();
         assert_eq!(copied.files.iter().map(|file| file.records).sum::<u64>(), 3);
         let last = copied.outside.last().unwrap();
         assert_eq!((&last.start[..], last.to.plus(1), last.may_miss_writes), (&b"t"[..], undecided, true));

@@ -45,13 +45,13 @@ async fn back_up(sender: &Arc<Sender>, after: Timestamp, delay: Duration) -> (Ti
         nodes: vec![Node { address: "n1".to_owned(), kv, admin }],
         survey,
         after,
-        store: &store,
+        store: store.clone(),
         folder: ("cluster".to_owned(), "backup".to_owned()),
         throttle,
-        report: &|_, _| {},
+        ranges_max: 2,
         last_file: 0.into(),
     };
-    let Copied { files, missing, outside, in_full, .. } = copier.copy(&KeyRange::ALL).await.unwrap();
+    let Copied { files, missing, outside, in_full, .. } = copier.copy(&KeyRange::ALL, |_| {}).await.unwrap();
     assert_eq!((missing, outside, in_full), Default::default());
     let mut records = Vec::new();
     for file in files {

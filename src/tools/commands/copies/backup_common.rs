@@ -4,9 +4,11 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use futures::future::try_join_all;
+use futures::future::{ready, try_join_all};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::sleep;
 
+use quorate_base::telemetry::resources::Resources;
 use quorate_base::types::KeyRange;
 use quorate_base::types::keyspace::{Definition, Layout};
 
@@ -21,6 +23,8 @@ use crate::commands::common::progress::Progress;
 use crate::commands::copies::backup_keys;
 
 const TICK_INTERVAL: Duration = Duration::from_secs(5);
+/// Each check uses a core, and has up to 16 MiB of files in memory.
+const CHECKS_AT_ONCE_MAX: usize = 6;
 
 /// Opens the storage of backups, with the keys in a file.
 pub fn open_store(place: &str, key_file: Option<&Path>) -> Result<Store, Failure> {
@@ -78,19 +82,26 @@ pub async fn with_ticks<T>(work: impl Future<Output = T>, mut tick: impl FnMut()
 /// Reads files and compares them with their manifests. Needs no key.
 pub async fn check_files(store: &Store, files: &[FileOf<'_>], context: &Context) -> Result<(), ReadError> {
     let bytes = files.iter().map(|(_, file)| file.bytes).sum();
-    let (mut progress, mut rest) = (Progress::start(&context.environment, "checked", Some(bytes)), files);
-    let checked = async {
-        while !rest.is_empty() {
-            let files;
-            (files, rest) = rest.split_at(read_together(rest.iter().copied()));
-            try_join_all(files.iter().map(|(backup, file)| backup.stored_file(store, file))).await?;
-            files.iter().for_each(|(_, file)| progress.advance(file.records, file.bytes));
-        }
-        Ok(())
-    };
+    let mut progress = Progress::start(&context.environment, "checked", Some(bytes));
+    let mut rest = files;
+    let groups = std::iter::from_fn(|| {
+        rest.split_off(..read_together(rest.iter().copied())).filter(|group| !group.is_empty())
+    });
+    let checks: Vec<_> = groups.map(|group| check_together(store, group)).collect();
+
+    let checks = stream::iter(checks).buffered(Resources::find().cores.min(CHECKS_AT_ONCE_MAX));
+    let checked = checks.try_for_each(|group| {
+        group.iter().for_each(|(_, file)| progress.advance(file.records, file.bytes));
+        ready(Ok(()))
+    });
     let checked = checked.await;
     progress.clear();
     checked
+}
+
+async fn check_together<'a>(store: &Store, files: &'a [FileOf<'a>]) -> Result<&'a [FileOf<'a>], ReadError> {
+    try_join_all(files.iter().map(|(backup, file)| backup.stored_file(store, file))).await?;
+    Ok(files)
 }
 
 /// In a hash keyspace, the bucket comes before the key. So a `--prefix` with the beginning of a key does not find it.

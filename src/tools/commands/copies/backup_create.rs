@@ -16,6 +16,7 @@ use quorate_base::env::clock::Clock;
 use quorate_base::env::files::keep_new_files_private;
 use quorate_base::env::sync::Locked;
 use quorate_base::env::throttle::SnapshotThrottle;
+use quorate_base::telemetry::resources::Resources;
 use quorate_base::types::access::AccessTable;
 use quorate_base::types::keyspace::{Definition, ETCD_KEYSPACE};
 use quorate_base::types::overview::Arrangement;
@@ -27,7 +28,7 @@ use quorate_client::{Admin, Snapshots};
 
 use crate::backup::catalog::{Folder, Scope};
 use crate::backup::chain::Backup;
-use crate::backup::copier::{Copied, Copier, Node};
+use crate::backup::copier::{Copied, Copier, Node, PageRead};
 use crate::backup::manifest::{
     FORMAT, MANIFEST, Manifest, NEEDS_CHANGES, NEEDS_ENCRYPTION, NEEDS_ETCD, NEEDS_TENANTS, NEEDS_TTL,
     Outside,
@@ -35,7 +36,7 @@ use crate::backup::manifest::{
 use crate::backup::reader::{NotContinued, ReadError};
 use crate::backup::recovery::Recovery;
 use crate::backup::store::Store;
-use crate::backup::{catalog, definitions, envelope, reader, running, users};
+use crate::backup::{catalog, definitions, envelope, ranges, reader, running, users};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{EXIT_PARTIAL, Failure};
 use crate::commands::common::progress::Progress;
@@ -383,7 +384,7 @@ async fn copy(
         plan.defined.as_ref().map(|defined| defined.bytes).filter(|_| plan.previous.is_none());
     let progress = (!order.is_quiet).then(|| Progress::start(&context.environment, "copied", bytes_expected));
     let progress = Mutex::new(progress);
-    let report = |records, bytes| {
+    let report = |PageRead { records, bytes }| {
         if let Some(progress) = &mut *progress.locked() {
             progress.advance(records, bytes);
         }
@@ -392,10 +393,10 @@ async fn copy(
         nodes,
         survey,
         after: plan.previous.as_ref().map(|previous| previous.manifest.timestamp).unwrap_or_default(),
-        store,
+        store: store.clone(),
         folder: (plan.cluster.clone(), plan.name.clone()),
         throttle,
-        report: &report,
+        ranges_max: ranges::of_backup(Resources::find().memory_bytes()),
         last_file: 0.into(),
     };
     let mut note = Some(format!(
@@ -410,7 +411,7 @@ async fn copy(
             }
         }
     };
-    let copied = with_ticks(copier.copy(&plan.range), tick).await;
+    let copied = with_ticks(copier.copy(&plan.range, report), tick).await;
     if let Some(progress) = &*progress.locked() {
         progress.clear();
     }

@@ -5,7 +5,7 @@
 //! since a keyspace can be above its limit. The keys of etcd clients get their keyspace at the end, see
 //! [`crate::backup::etcd`].
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clap::Args;
@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use quorate_api::wire::request::OverviewQuery;
 use quorate_base::env::sync::Locked;
+use quorate_base::env::tasks::in_parallel;
 use quorate_base::types::command::shell_word;
 use quorate_base::types::keyspace::{Definition, Keyspace, KeyspaceName};
 use quorate_base::types::overview::Arrangement;
@@ -461,7 +462,7 @@ impl<'a> Restore<'a> {
         let action = if matches!(handling, Handling::Store(_)) { "restored" } else { "read" };
         let bytes = self.chain.files(&self.selection.range).full_bytes();
         let progress = Mutex::new(Progress::start(&self.context.environment, action, Some(bytes)));
-        let windows: Vec<Window> = parts.iter().map(|_| Window::default()).collect();
+        let windows: Vec<Arc<Window>> = parts.iter().map(|_| Arc::default()).collect();
         let mut batches = SelectAll::new();
         for (part, window) in parts.iter().zip(&windows) {
             let read = state::read(self.store, self.chain, part);
@@ -485,7 +486,7 @@ impl<'a> Restore<'a> {
         &self,
         batch: Result<Batch, ReadError>,
         handling: Handling<'_>,
-        window: &Window,
+        window: &Arc<Window>,
     ) -> Result<(Stored, u64, u64), Failure> {
         let Batch { mut records, file_bytes, .. } = batch?;
         records.retain(|record| self.selection.takes(record));
@@ -501,7 +502,7 @@ impl<'a> Restore<'a> {
                 let stored = absent(kv, records, deadline).await?.len() as u64;
                 Stored { stored, skipped: count - stored }
             }
-            Handling::Store(kv) => store_absent(kv, window, records).await?,
+            Handling::Store(kv) => in_parallel(store_absent(kv.clone(), Arc::clone(window), records)).await?,
         };
         Ok((stored, count, file_bytes))
     }

@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::OverviewQuery;
+use quorate_base::telemetry::resources::Resources;
 use quorate_base::types::keyspace::in_etcd_keyspace;
 use quorate_base::types::node::{Duty, Role};
 use quorate_base::types::overview::NodeOverview;
@@ -16,10 +17,9 @@ use quorate_base::types::{Key, KeyRange, NodeId, Timestamp};
 use quorate_client::Admin;
 
 use crate::backup::chain::Files;
+use crate::backup::ranges;
 use crate::commands::common::waiting::POLL_INTERVAL;
 
-/// Each part needs up to 80 MiB of memory.
-const PARTS_MAX: usize = 12;
 /// With smaller parts, moving their shards takes more time than it saves.
 const PART_BYTES_MIN: u64 = 32 * 1024 * 1024;
 /// Empty shards move within seconds, unless rules or the other data of the nodes keep them where they are.
@@ -39,7 +39,7 @@ pub(super) async fn nodes(admin: &Admin) -> usize {
 /// Ranges of about the same size that cover `range`, at most one for each node. `files` are those of the range.
 pub(super) fn divide(range: &KeyRange, files: &Files<'_>, nodes: usize) -> Vec<KeyRange> {
     let sizes: Vec<_> = files.parts.iter().map(|part| (&part.range.start, part.full.1.bytes)).collect();
-    let borders = borders(&sizes, nodes.min(PARTS_MAX));
+    let borders = borders(&sizes, nodes.min(ranges::of_restore(Resources::find().memory_bytes())));
     if !can_spread(borders.len() + 1, nodes) {
         return vec![range.clone()];
     }
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn fewer_nodes_need_more_parts_to_divide_their_work() {
-        let fewest_parts = |nodes| (1..=PARTS_MAX).find(|parts| can_spread(*parts, nodes));
+        let fewest_parts = |nodes| (1..=12).find(|parts| can_spread(*parts, nodes));
         assert_eq!([0, 3, 4, 5, 6].map(fewest_parts), [None, None, Some(4), Some(3), Some(2)]);
     }
 
