@@ -14,6 +14,7 @@ use proptest::prelude::*;
 use quorate::placement::node::Health;
 use quorate::placement::{NodeView, ShardView};
 use quorate::types::operator::{Action, Goal, Operator, Step};
+use quorate::types::policy::Policy;
 use quorate::types::rule::Rule;
 use quorate::types::shard::Replica;
 use quorate::types::{KeyRange, NodeId, ReplicaKind, ShardId};
@@ -511,6 +512,32 @@ fn new_nodes_receive_their_share_of_data_and_leaders() {
     assert!(replicas.iter().all(|count| (57..=63).contains(count)), "{replicas:?}");
     assert!(leaders.iter().all(|count| (18..=22).contains(count)), "{leaders:?}");
     assert!(moves <= 120, "{moves} moves, {replicas:?}");
+}
+
+#[test]
+fn a_repair_gets_faster_with_more_nodes_unless_its_limit_is_set() {
+    let rounds = |settings: BTreeMap<String, String>| {
+        let mut drawing = Drawing::default();
+        drawing.answer(&(1..=100).fold("cluster".to_owned(), |line, node| format!("{line} {node}")));
+        drawing.policy.moves_per_cluster = Policy::for_data(&settings, None, 100).moves_per_cluster;
+        for shard in 1..=100 {
+            let [leader, follower] = [shard, shard + 1].map(|number| 2 + number % 99);
+            drawing.answer(&format!(
+                "shard {shard} {shard:03}..{:03} on {leader}* {follower} 1 30MiB",
+                shard + 1
+            ));
+        }
+        drawing.view.nodes.get_mut(&NodeId(1)).unwrap().silent_for = LONG;
+
+        let is_repaired = |_: &usize| {
+            drawing.record(drawing.plan());
+            drawing.step();
+            drawing.view.shards.values().all(|shard| shard.voter_on(NodeId(1)).is_none())
+        };
+        (1..ROUNDS_MAX).find(is_repaired).unwrap()
+    };
+    let fixed = [("moves_per_cluster".to_owned(), "8".to_owned())].into();
+    assert_eq!([fixed, BTreeMap::new()].map(rounds), [27, 5]);
 }
 
 /// A fourth node gets a quarter of a hash keyspace, as complete shards. Nothing else moves.

@@ -236,7 +236,7 @@ settings!(
     replica_rest: "time before a new replica may be moved for balancing",
     leader_rest: "time before a new leader may be changed for balancing",
     moves_per_node: "limit of replicas being added on one node",
-    moves_per_cluster: "limit of replicas being added in the cluster",
+    moves_per_cluster: "limit of replicas being added in the cluster; unless set, it grows with the nodes",
     transfers_per_node: "limit of leadership transfers of one node for balancing",
     drains_per_node: "limit of leadership transfers of one node that must not lead",
     full_percent: "disk usage in percent above which a node gets no replicas",
@@ -292,6 +292,10 @@ impl Policy {
             }
         }
 
+        if !is_set("moves_per_cluster") {
+            // Each copy occupies a sender and a receiver.
+            policy.moves_per_cluster = policy.moves_per_cluster.max(nodes / 2);
+        }
         policy.has_fixed_split_load = is_set("split_operations");
         if !is_set("merge_operations") && bytes.is_some() {
             policy.merge_under_load_bytes =

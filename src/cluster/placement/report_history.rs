@@ -103,6 +103,10 @@ pub(super) struct ShardHistory {
 impl ShardHistory {
     /// Records when replicas were added. The replicas of the first descriptor do not count as new.
     pub(super) fn record_members(&mut self, shard: &ShardDescriptor, now: Duration) {
+        if shard.replicas.iter().map(|it| &it.id).eq(&self.members) {
+            return;
+        }
+
         let members: BTreeSet<ReplicaId> = shard.replicas.iter().map(|it| it.id).collect();
         if !self.members.is_empty() {
             let new = members.difference(&self.members);

@@ -5,16 +5,18 @@
 //! (`overload.rs`), and no move for bytes undoes that.
 //!
 //! **Balancing terminates and does not undo its own moves.** A move must bring two nodes closer together by
-//! more than what it moves plus a share of the mean. The move with the greatest improvement comes first.
+//! more than what it moves plus a share of the mean. The move with the greatest improvement comes first, among
+//! those of the highest nodes.
 //! A replica could still be moved twice, since each move changes which one is best. So replicas and leaders
 //! stay where they are for some time after a move. Short peaks of load move nothing.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_base::types::NodeId;
 use quorate_base::types::operator::{Action, Goal};
 use quorate_base::types::outliers::BUSY_PERCENT;
 use quorate_base::types::shard::Replica;
+use quorate_base::types::{NodeId, ReplicaKind};
 
 use crate::placement::plan::draft::{Draft, Forecast, Proposal};
 use crate::placement::plan::hold::{Busy, Excluded, Finding, Hold, Unit};
@@ -23,6 +25,10 @@ use crate::placement::plan::merge::shards_in_pairs;
 use crate::placement::plan::replicas::{check_no_learner, has_surplus};
 use crate::placement::plan::targets::{check_zones, exclusion};
 use crate::placement::shard::ShardView;
+
+/// The search for the best move takes no further node once it has compared this many replicas. In a large cluster, comparing all
+/// for each move would cost the product of its nodes and its shards.
+const COMPARED_MAX: usize = 200;
 
 /// What is moved between two nodes.
 #[derive(Clone, Copy)]
@@ -69,6 +75,26 @@ struct Candidate<'a> {
     improvement: f64,
 }
 
+impl Candidate<'_> {
+    /// The first of equal ones wins, so that plans are deterministic.
+    fn is_better(&self, other: Option<&Candidate<'_>>) -> bool {
+        let rank = |it: &Candidate<'_>| (it.improvement, Reverse((it.shard.descriptor.id, it.from.id)));
+        other.is_none_or(|other| rank(self) > rank(other))
+    }
+}
+
+/// The replicas or leaderships that a node could give away, the heaviest first.
+type Offers<'a> = Vec<(&'a ShardView, Replica)>;
+
+/// The balancing of one kind in one plan.
+#[derive(Clone, Copy)]
+struct Balancing {
+    goal: Goal,
+    kind: Movable,
+    /// See [`margin`].
+    margin: f64,
+}
+
 /// Balances the load of the leaders.
 pub(super) fn even_load(draft: &mut Draft<'_>) {
     even(draft, Goal::EvenLoad, Movable::Leadership);
@@ -90,50 +116,153 @@ fn even(draft: &mut Draft<'_>, goal: Goal, kind: Movable) {
     let shards = draft.view.shards.values();
     let shards =
         shards.filter(|shard| kind.weight(draft, shard) > 0 && !staying.contains(&shard.descriptor.id));
-    let mut shards: Vec<&ShardView> = shards.filter(|shard| draft.is_led(shard)).collect();
-    loop {
-        shards.retain(|shard| !draft.is_occupied(shard));
-        let Some(best) = best(draft, goal, kind, margin, &shards) else {
-            break;
-        };
-        let proposal = proposal(draft, kind, &best);
-        draft.decide(best.shard, goal, Ok(Some(proposal)));
+    let shards: Vec<&ShardView> =
+        shards.filter(|shard| draft.is_led(shard) && !draft.is_occupied(shard)).collect();
+
+    let mut offers: BTreeMap<NodeId, Offers<'_>> = BTreeMap::new();
+    for shard in &shards {
+        movable(draft, kind, shard).for_each(|from| offers.entry(from.node).or_default().push((shard, from)));
     }
-    if let Some(shard) = shards.into_iter().find(|shard| draft.explains(shard)) {
+    for offers in offers.values_mut() {
+        offers.sort_by_cached_key(|(shard, _)| Reverse(kind.weight(draft, shard)));
+    }
+    let balancing = Balancing { goal, kind, margin };
+    while balancing.plan_moves(draft, &offers) {}
+
+    if let Some(shard) = shards.into_iter().find(|shard| draft.explains(shard) && !draft.is_occupied(shard)) {
         let finding = finding(draft, goal, kind, margin, shard);
         draft.note(shard, goal, finding);
     }
 }
 
-/// The best move. The first of equal ones, so that plans are deterministic.
-fn best<'a>(
-    draft: &Draft<'a>,
-    goal: Goal,
+/// The voters that may give their leadership away, or that may be moved.
+fn movable<'a>(
+    draft: &Draft<'_>,
     kind: Movable,
-    margin: f64,
-    shards: &[&'a ShardView],
-) -> Option<Candidate<'a>> {
-    let fit = draft.forecasts.values().filter(|forecast| forecast.is_fit());
-    let least = fit.map(|forecast| kind.level(forecast)).reduce(f64::min)?;
-    // Excludes most shards at low cost: this runs every second for thousands of shards.
-    let is_high = |forecast: &Forecast<'_>| kind.level(forecast) > least + margin;
-    let sources = draft.forecasts.values().filter(|forecast| forecast.may_give());
-    let high: BTreeSet<NodeId> =
-        sources.filter(|forecast| is_high(forecast)).map(|forecast| forecast.node.id).collect();
-    let mut best: Option<Candidate<'a>> = None;
-    for shard in shards.iter().copied() {
-        if !shard.voters().any(|voter| high.contains(&voter.node)) {
-            continue;
+    shard: &'a ShardView,
+) -> impl Iterator<Item = Replica> + use<'a> {
+    let is_only = shard.voters().count() == 1;
+    let has_surplus = has_surplus(draft, shard);
+    shard.voters().filter(move |voter| match kind {
+        Movable::Leadership | Movable::IdleLeadership => shard.leader == Some(voter.id),
+        Movable::Replica => !has_surplus && (is_only || shard.leader != Some(voter.id)),
+    })
+}
+
+impl Balancing {
+    /// Plans moves until each node was once found without any. Returns whether it has planned one, which can allow others.
+    fn plan_moves<'a>(self, draft: &mut Draft<'a>, offers: &BTreeMap<NodeId, Offers<'a>>) -> bool {
+        let mut sources: BTreeMap<NodeId, &Offers<'a>> =
+            offers.iter().map(|(node, its)| (*node, its)).collect();
+        let mut has_planned = false;
+        while let Some(best) = self.best(draft, &mut sources) {
+            let proposal = proposal(draft, self.kind, &best);
+            draft.decide(best.shard, self.goal, Ok(Some(proposal)));
+            has_planned = true;
         }
-        each(draft, kind, margin, shard, &mut |candidate| {
-            let Ok(candidate) = candidate else { return };
-            let is_better = best.as_ref().is_none_or(|best| candidate.improvement > best.improvement);
-            if is_better && draft.check_limits(shard, goal, &action(kind, &candidate)).is_ok() {
+        has_planned
+    }
+
+    /// The best move of the highest sources that have any. Removes those that have none.
+    fn best<'a>(
+        self,
+        draft: &Draft<'a>,
+        sources: &mut BTreeMap<NodeId, &Offers<'a>>,
+    ) -> Option<Candidate<'a>> {
+        let level = |forecast: &Forecast<'_>| self.kind.level(forecast);
+        let mut targets: Vec<_> = draft.forecasts.values().filter(|it| self.may_receive(draft, it)).collect();
+        targets.sort_by(|one, other| level(one).total_cmp(&level(other)));
+        let least = level(targets.first()?);
+
+        let mut high: Vec<_> = sources.keys().filter_map(|node| draft.forecasts.get(node)).collect();
+        high.retain(|here| here.may_give() && level(here) > least + self.margin);
+        high.sort_by(|one, other| level(other).total_cmp(&level(one)));
+
+        let mut best = None;
+        let mut compared = 0;
+        for here in high {
+            let offers = sources[&here.node.id];
+            let lower = &targets[..targets.partition_point(|there| level(here) > level(there) + self.margin)];
+            let Some(candidate) = self.best_of(draft, here, offers, lower) else {
+                sources.remove(&here.node.id);
+                continue;
+            };
+
+            if candidate.is_better(best.as_ref()) {
                 best = Some(candidate);
             }
-        });
+            compared += offers.len();
+            if compared >= COMPARED_MAX {
+                break;
+            }
+        }
+        best
     }
-    best
+
+    fn may_receive(self, draft: &Draft<'_>, there: &Forecast<'_>) -> bool {
+        there.is_fit()
+            && match self.kind {
+                Movable::Leadership | Movable::IdleLeadership => true,
+                Movable::Replica => {
+                    draft.may_move() && draft.check_arrivals_at(there, ReplicaKind::Voter).is_ok()
+                }
+            }
+    }
+
+    /// The best move of one source. `targets` begins with the lowest node.
+    fn best_of<'a>(
+        self,
+        draft: &Draft<'a>,
+        here: &Forecast<'_>,
+        offers: &Offers<'a>,
+        targets: &[&Forecast<'_>],
+    ) -> Option<Candidate<'a>> {
+        let Balancing { goal, kind, margin } = self;
+        let widest_gap = kind.level(here) - kind.level(targets.first()?);
+        let mut best: Option<Candidate<'a>> = None;
+        for &(shard, from) in offers.iter().filter(|(shard, _)| !draft.is_occupied(shard)) {
+            let to_beat = best.as_ref().map_or(0.0, |best| best.improvement);
+            if kind.weight(draft, shard) as f64 * widest_gap < to_beat {
+                break;
+            }
+
+            let mut consider = |candidate: Result<Candidate<'a>, Hold>| {
+                if let Ok(candidate) = candidate
+                    && candidate.is_better(best.as_ref())
+                    && draft.check_limits(shard, goal, &action(kind, &candidate)).is_ok()
+                {
+                    best = Some(candidate);
+                }
+            };
+            match kind {
+                Movable::Leadership | Movable::IdleLeadership => {
+                    each(draft, kind, margin, shard, &mut consider)
+                }
+                Movable::Replica => promising(draft, shard, here, targets, to_beat)
+                    .for_each(|there| consider(try_move(draft, margin, shard, from, here, there))),
+            }
+        }
+        best
+    }
+}
+
+/// The targets that may get a replica from `here`, with more than a given improvement.
+fn promising<'t, 'f>(
+    draft: &Draft<'_>,
+    shard: &ShardView,
+    here: &Forecast<'_>,
+    targets: &[&'t Forecast<'f>],
+    to_beat: f64,
+) -> impl Iterator<Item = &'t Forecast<'f>> {
+    let weight = draft.weight(shard);
+    let kept =
+        draft.crowding(shard, shard.voters().map(|voter| voter.node).filter(|node| *node != here.node.id));
+    let in_zone_max = kept.at(here.index);
+    targets.iter().copied().filter(move |there| {
+        kept.at(there.index) <= in_zone_max
+            && improvement(weight, here, there) > to_beat
+            && exclusion(draft, shard, there).is_none()
+    })
 }
 
 /// Why no move was planned for a shard: the finding for the move that came closest.
@@ -169,14 +298,11 @@ fn each<'a>(
             let able = others.filter(|voter| can_lead(draft, shard, *voter));
             able.for_each(|voter| check(try_transfer(draft, kind, margin, shard, leading, voter)));
         }
-        Movable::Replica if has_surplus(draft, shard) => {}
         Movable::Replica => {
-            let is_only = shard.voters().count() == 1;
-            let movable = shard.voters().filter(|voter| is_only || voter.id != leading.id);
             let forecasts = draft.forecasts.values();
             let open = forecasts.filter(|forecast| exclusion(draft, shard, forecast).is_none());
             let open: Vec<&Forecast<'a>> = open.collect();
-            for voter in movable {
+            for voter in movable(draft, kind, shard) {
                 if let Some(here) = draft.forecasts.get(&voter.node).filter(|forecast| forecast.may_give()) {
                     let forecasts = open.iter();
                     forecasts.for_each(|there| check(try_move(draft, margin, shard, voter, here, there)));
@@ -255,7 +381,13 @@ fn try_move<'a>(
         return Err(Hold::NoNode(vec![(to, Excluded::DiskFull)]));
     }
     check_load(draft, shard, from, here, there)?;
-    Ok(Candidate { shard, from, to, improvement: weight as f64 * (gap - needed) })
+    Ok(Candidate { shard, from, to, improvement: improvement(weight, here, there) })
+}
+
+/// By how much the move of a replica reduces the sum of squares.
+fn improvement(weight: u64, here: &Forecast<'_>, there: &Forecast<'_>) -> f64 {
+    let gap = here.share(here.bytes) - there.share(there.bytes);
+    weight as f64 * (gap - (here.share(weight) + there.share(weight)) / 2.0)
 }
 
 /// Bytes yield to load, unless the disk of the source is low.

@@ -16,6 +16,7 @@ use quorate_base::types::{NodeId, ReplicaKind, ShardId, Timestamp};
 use crate::placement::node::{Health, NodeView, Unfit};
 use crate::placement::plan::hold::{Explanation, Finding, Hold, Limit};
 use crate::placement::plan::load::{Scale, ShardLoad};
+use crate::placement::plan::zones::{Crowding, Zones};
 use crate::placement::shard::ShardView;
 use crate::placement::view::View;
 
@@ -34,6 +35,8 @@ const ANY_SHARD: ShardId = ShardId(1);
 /// What a node will have when all planned operators are done.
 pub(super) struct Forecast<'a> {
     pub(super) node: &'a NodeView,
+    /// Its position among all nodes.
+    pub(super) index: usize,
     fitness: Result<(), Unfit>,
     placement_fitness: Result<(), Unfit>,
     /// Weight of its replicas.
@@ -118,8 +121,12 @@ pub(super) struct Draft<'a> {
     pub(super) policy: &'a Policy,
     pub(super) forecasts: BTreeMap<NodeId, Forecast<'a>>,
     now: Timestamp,
+    /// The groups that do not have the default rule.
     rules: BTreeMap<ShardId, &'a Rule>,
+    zones: Zones<'a>,
     pub(super) scale: Scale,
+    /// See [`Draft::is_led`].
+    unled: BTreeSet<ShardId>,
     moves: usize,
     splits: usize,
     merges: usize,
@@ -141,8 +148,9 @@ impl<'a> Draft<'a> {
         explained: Option<ShardId>,
     ) -> Draft<'a> {
         let scale = Scale::of(view, policy);
-        let forecast = |node: &'a NodeView| Forecast {
+        let forecast = |index, node: &'a NodeView| Forecast {
             node,
+            index,
             fitness: node.fitness(ANY_SHARD, policy),
             placement_fitness: node.fitness(ShardId::PLACEMENT, policy),
             bytes: 0,
@@ -159,14 +167,21 @@ impl<'a> Draft<'a> {
             sending: 0,
             transfers: 0,
         };
-        let ruled = view.groups();
+        let rules = view.groups().map(|shard| (shard.descriptor.id, view.rule(shard, policy)));
         let mut draft = Draft {
             view,
             policy,
-            forecasts: view.nodes.iter().map(|(id, node)| (*id, forecast(node))).collect(),
+            forecasts: view
+                .nodes
+                .iter()
+                .enumerate()
+                .map(|(index, (id, node))| (*id, forecast(index, node)))
+                .collect(),
             now,
-            rules: ruled.map(|shard| (shard.descriptor.id, view.rule(shard, policy))).collect(),
+            rules: rules.filter(|(_, rule)| !std::ptr::eq(*rule, &policy.rule)).collect(),
+            zones: Zones::of(view, &policy.rule),
             scale,
+            unled: BTreeSet::new(),
             moves: 0,
             splits: 0,
             merges: 0,
@@ -177,10 +192,11 @@ impl<'a> Draft<'a> {
             explained: explained.map(|shard| Explanation { shard, findings: Vec::new() }),
         };
         for shard in view.groups() {
-            draft.count(shard);
-            if !draft.is_led(shard) {
+            if !draft.has_live_leader_and_majority(shard) {
+                draft.unled.insert(shard.descriptor.id);
                 draft.note(shard, Goal::Repair, Finding::Held(Hold::NoLeader));
             }
+            draft.count(shard);
         }
         for operator in view.operators.values() {
             if let Some(shard) = view.shard(operator.shard) {
@@ -210,8 +226,12 @@ impl<'a> Draft<'a> {
     }
 
     pub(super) fn rule(&self, shard: &ShardView) -> &'a Rule {
-        let rule = self.rules.get(&shard.descriptor.id);
-        rule.expect("every shard of the view has a rule")
+        self.rules.get(&shard.descriptor.id).copied().unwrap_or(&self.policy.rule)
+    }
+
+    /// The zones that the replicas of a shard on these nodes are in.
+    pub(super) fn crowding(&self, shard: &ShardView, nodes: impl Iterator<Item = NodeId>) -> Crowding<'_> {
+        self.zones.crowding(self.rule(shard), nodes.filter_map(|node| Some(self.forecasts.get(&node)?.index)))
     }
 
     pub(super) fn health(&self, node: NodeId) -> Health {
@@ -270,6 +290,10 @@ impl<'a> Draft<'a> {
     /// Whether the shard has a leader and a majority of its voters, all on nodes that report. Otherwise no
     /// operator can be carried out.
     pub(super) fn is_led(&self, shard: &ShardView) -> bool {
+        !self.unled.contains(&shard.descriptor.id)
+    }
+
+    fn has_live_leader_and_majority(&self, shard: &ShardView) -> bool {
         let is_live = |voter: &Replica| self.is_live(voter.node);
         let live = shard.voters().filter(is_live).count();
         let is_led = shard.leading().is_some_and(|leading| is_live(&leading));
@@ -360,16 +384,22 @@ impl<'a> Draft<'a> {
         self.moves < self.policy.moves_per_cluster
     }
 
-    /// Whether one more replica may be added on a node now.
-    pub(super) fn check_arrivals(&self, node: NodeId, kind: ReplicaKind) -> Result<(), Hold> {
-        let forecast = self.forecasts.get(&node);
-        if forecast.is_some_and(|forecast| !forecast.node.has_reported_disk()) {
-            return Err(Hold::UnknownDisk(node));
+    fn check_arrivals(&self, node: NodeId, kind: ReplicaKind) -> Result<(), Hold> {
+        match self.forecasts.get(&node) {
+            Some(forecast) => self.check_arrivals_at(forecast, kind),
+            None => within(Limit::Arriving, 0, self.policy.moves_per_node),
         }
-        let arriving = forecast.map_or(0, |forecast| match kind {
+    }
+
+    /// Whether one more replica may be added on a node now.
+    pub(super) fn check_arrivals_at(&self, forecast: &Forecast<'_>, kind: ReplicaKind) -> Result<(), Hold> {
+        if !forecast.node.has_reported_disk() {
+            return Err(Hold::UnknownDisk(forecast.node.id));
+        }
+        let arriving = match kind {
             ReplicaKind::Voter => forecast.arriving,
             ReplicaKind::ReadReplica => forecast.filling,
-        });
+        };
         within(Limit::Arriving, arriving, self.policy.moves_per_node)
     }
 

@@ -101,6 +101,7 @@ impl<'a> Pair<'a> {
         if !is_small
             || are_idle
             || ![self.left, self.right].iter().all(|shard| is_steady_under_load(draft, shard))
+            || !are_on_same_nodes(draft, self.left, self.right)
         {
             return false;
         }
@@ -113,7 +114,7 @@ impl<'a> Pair<'a> {
             Some(cores) if !policy.has_fixed_split_load => cores <= SHARD_CORES_MAX / 2.0,
             Some(_) | None => operations <= policy.split_operations / 2,
         };
-        operations as f64 <= max && is_far_from_split && are_on_same_nodes(draft, self.left, self.right)
+        operations as f64 <= max && is_far_from_split
     }
 
     /// Size and load of both together, as text.

@@ -27,6 +27,7 @@ mod split;
 mod split_key;
 mod split_load;
 mod targets;
+mod zones;
 
 pub use hold::{Busy, Excluded, Explanation, Finding, Hold, Limit, Unit};
 

@@ -12,11 +12,13 @@ use crate::placement::plan::hold::{Busy, Finding, Hold, Unit};
 use crate::placement::plan::leaders::{can_lead, keeps_preference};
 use crate::placement::plan::merge::shards_in_pairs;
 use crate::placement::plan::replicas::{check_no_learner, has_surplus};
-use crate::placement::plan::targets::{check_zones, exclusion};
+use crate::placement::plan::targets::exclusion;
 use crate::placement::shard::ShardView;
 
 /// A copy costs more than a transfer, so it needs this many times `balance_percent`.
 const MARGIN_TIMES: f64 = 2.0;
+/// The shards that are compared again for each move. Full: the others wait for the next round.
+const COMPARED_SHARDS_MAX: usize = 64;
 
 /// A node that the rules allow to take over the load of a replica.
 pub(super) struct Outlet<'d, 'a> {
@@ -55,11 +57,16 @@ pub(super) fn move_replicas(draft: &mut Draft<'_>) {
             && !has_surplus(draft, shard)
             && !staying.contains(&shard.descriptor.id)
     });
+    let mut compared = shards.clone();
     while draft.may_move() {
-        shards.retain(|shard| !draft.is_occupied(shard));
-        let all = shards.iter().flat_map(|shard| reliefs(draft, shard));
-        let possible = all.filter(|relief| relief.check(draft).is_ok());
-        let Some(best) = possible.min_by(|one, other| other.worth(draft).total_cmp(&one.worth(draft))) else {
+        compared.retain(|shard| !draft.is_occupied(shard));
+        let mut possible: Vec<_> = compared.iter().filter_map(|shard| best_relief(draft, shard)).collect();
+        possible.sort_by(|one, other| other.worth(draft).total_cmp(&one.worth(draft)));
+        if compared.len() > COMPARED_SHARDS_MAX {
+            compared = possible.iter().take(COMPARED_SHARDS_MAX).map(|relief| relief.shard).collect();
+        }
+
+        let Some(best) = possible.into_iter().next() else {
             break;
         };
         let proposal = best.proposal();
@@ -81,15 +88,17 @@ pub(super) fn outlets<'d, 'a>(draft: &'d Draft<'a>, shard: &ShardView, from: Rep
     };
 
     let leads = shard.leader == Some(from.id);
+    let kept =
+        draft.crowding(shard, shard.voters().map(|voter| voter.node).filter(|node| *node != from.node));
     let outlet = |there: &'d Forecast<'a>| match shard.voter_on(there.node.id) {
         _ if leads && !keeps_preference(draft, shard, here, there) => None,
         Some(voter) if leads && voter != from && can_lead(draft, shard, voter) => {
             Some(Outlet { there, operations: draft.load(shard).leadership(), needs_copy: false })
         }
-        None if exclusion(draft, shard, there).is_none()
+        None if kept.at(there.index) <= kept.at(here.index)
+            && exclusion(draft, shard, there).is_none()
             && there.node.has_disk_space(there.arriving_bytes + shard.snapshot_bytes(), draft.policy)
-            && there.has_spare_space(shard)
-            && check_zones(draft, shard, from.node, there.node.id).is_ok() =>
+            && there.has_spare_space(shard) =>
         {
             Some(Outlet { there, operations, needs_copy: true })
         }
@@ -111,6 +120,12 @@ pub(super) fn can_relieve(draft: &Draft<'_>, here: &Forecast<'_>) -> bool {
             outlets(draft, shard, from).iter().any(|outlet| outlet.there.load_with(outlet.operations) < max)
         })
     })
+}
+
+/// The best move of a shard that can begin now.
+fn best_relief<'d, 'a>(draft: &'d Draft<'a>, shard: &'a ShardView) -> Option<Relief<'d, 'a>> {
+    let possible = reliefs(draft, shard).into_iter().filter(|relief| relief.check(draft).is_ok());
+    possible.min_by(|one, other| other.worth(draft).total_cmp(&one.worth(draft)))
 }
 
 fn reliefs<'d, 'a>(draft: &'d Draft<'a>, shard: &'a ShardView) -> Vec<Relief<'d, 'a>> {

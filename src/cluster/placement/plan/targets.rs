@@ -15,30 +15,32 @@ use crate::placement::plan::draft::{Draft, Forecast};
 use crate::placement::plan::hold::{Excluded, Hold};
 use crate::placement::shard::ShardView;
 
-/// Suitable nodes, all in zones with the same number of the shard's replicas.
-pub(super) struct Targets<'d, 'a> {
-    draft: &'d Draft<'a>,
-    forecasts: Vec<&'d Forecast<'a>>,
-    kind: ReplicaKind,
-    /// The number of the shard's replicas in the zone of each.
+/// The choice among the suitable nodes.
+pub(super) struct Targets {
+    best: Result<NodeId, Hold>,
+    /// The number of the shard's replicas in the zone of the best one.
     pub(super) replicas_in_zone: usize,
 }
 
+/// Orders nodes for a new replica, the best first.
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+struct Rank {
+    replicas_in_zone: usize,
+    /// The used share of the disk; infinite while the node can accept no replica.
+    share: f64,
+}
+
 /// The best nodes for a replica, given the nodes that keep theirs.
-fn targets<'d, 'a>(
-    draft: &'d Draft<'a>,
-    shard: &ShardView,
-    kept: &[NodeId],
-) -> Result<Targets<'d, 'a>, Hold> {
+fn targets(draft: &Draft<'_>, shard: &ShardView, kept: &[NodeId]) -> Result<Targets, Hold> {
     select(draft, shard, kept, |forecast| exclusion(draft, shard, forecast))
 }
 
 /// As [`targets`], without nodes whose disks could become low. The replica would have to leave them again.
-pub(super) fn targets_with_spare_space<'d, 'a>(
-    draft: &'d Draft<'a>,
+pub(super) fn targets_with_spare_space(
+    draft: &Draft<'_>,
     shard: &ShardView,
     kept: &[NodeId],
-) -> Result<Targets<'d, 'a>, Hold> {
+) -> Result<Targets, Hold> {
     select(draft, shard, kept, |forecast| exclusion_with_spare_space(draft, shard, forecast))
 }
 
@@ -53,29 +55,28 @@ pub(super) fn exclusion_with_spare_space(
     }
 }
 
-fn select<'d, 'a>(
-    draft: &'d Draft<'a>,
+fn select(
+    draft: &Draft<'_>,
     shard: &ShardView,
     kept: &[NodeId],
     exclusion: impl Fn(&Forecast<'_>) -> Option<Excluded>,
-) -> Result<Targets<'d, 'a>, Hold> {
-    let (mut excluded, mut fit) = (Vec::new(), Vec::new());
-    for forecast in draft.forecasts.values() {
-        match exclusion(forecast) {
-            Some(why) => excluded.push((forecast.node.id, why)),
-            None => fit.push(forecast),
-        }
-    }
-    least_crowded(draft, shard, kept, fit).ok_or(Hold::NoNode(excluded))
+) -> Result<Targets, Hold> {
+    choose(draft, shard, kept, ReplicaKind::Voter, |forecast| exclusion(forecast).is_none()).ok_or_else(
+        || {
+            Hold::NoNode(
+                draft.forecasts.iter().filter_map(|(node, it)| Some((*node, exclusion(it)?))).collect(),
+            )
+        },
+    )
 }
 
 /// As [`targets`], for an urgent replica: if no other node is suitable, nodes are accepted that are slow,
 /// have a wrong clock or broken links, or recently did not accept the replica.
-pub(super) fn targets_with_fallback<'d, 'a>(
-    draft: &'d Draft<'a>,
+pub(super) fn targets_with_fallback(
+    draft: &Draft<'_>,
     shard: &ShardView,
     kept: &[NodeId],
-) -> Result<Targets<'d, 'a>, Hold> {
+) -> Result<Targets, Hold> {
     let is_last_resort = |forecast: &Forecast<'_>| match exclusion(draft, shard, forecast) {
         Some(
             Excluded::Unfit(Unfit::Health(Health::Slow | Health::WrongClock))
@@ -84,35 +85,27 @@ pub(super) fn targets_with_fallback<'d, 'a>(
         ) => refusal(draft, shard, forecast).is_none(),
         Some(_) | None => false,
     };
-    targets(draft, shard, kept).or_else(|hold| {
-        let forecasts = draft.forecasts.values();
-        let would_do = forecasts.filter(|forecast| is_last_resort(forecast));
-        least_crowded(draft, shard, kept, would_do.collect()).ok_or(hold)
-    })
+    targets(draft, shard, kept)
+        .or_else(|hold| choose(draft, shard, kept, ReplicaKind::Voter, is_last_resort).ok_or(hold))
 }
 
 /// The best nodes with a label for a read replica, given the nodes of the others. The error has the reason for each further
 /// node with the label.
-pub(super) fn read_targets<'d, 'a>(
-    draft: &'d Draft<'a>,
+pub(super) fn read_targets(
+    draft: &Draft<'_>,
     shard: &ShardView,
     label: &Label,
     kept: &[NodeId],
-) -> Result<Targets<'d, 'a>, Vec<(NodeId, Excluded)>> {
-    let (mut excluded, mut suitable) = (Vec::new(), Vec::new());
-    for (node, forecast) in
-        draft.forecasts.iter().filter(|(node, it)| label.is_on(&it.node.labels) && !kept.contains(node))
-    {
-        match read_exclusion(draft, shard, forecast) {
-            Some(why) => excluded.push((*node, why)),
-            None => suitable.push(forecast),
-        }
-    }
-    if suitable.iter().any(|forecast| forecast.fitness(shard).is_ok()) {
-        suitable.retain(|forecast| forecast.fitness(shard).is_ok());
-    }
-    let targets = least_crowded(draft, shard, kept, suitable).ok_or(excluded)?;
-    Ok(Targets { kind: ReplicaKind::ReadReplica, ..targets })
+) -> Result<Targets, Vec<(NodeId, Excluded)>> {
+    let is_meant = |it: &Forecast<'_>| label.is_on(&it.node.labels) && !kept.contains(&it.node.id);
+    let is_suitable = |it: &Forecast<'_>| is_meant(it) && read_exclusion(draft, shard, it).is_none();
+
+    let kind = ReplicaKind::ReadReplica;
+    let healthy = choose(draft, shard, kept, kind, |it| it.fitness(shard).is_ok() && is_suitable(it));
+    healthy.or_else(|| choose(draft, shard, kept, kind, is_suitable)).ok_or_else(|| {
+        let meant = draft.forecasts.values().filter(|it| is_meant(it));
+        meant.filter_map(|it| Some((it.node.id, read_exclusion(draft, shard, it)?))).collect()
+    })
 }
 
 /// Why a node with the right label does not get a read replica of the shard.
@@ -146,33 +139,35 @@ fn usability(shard: &ShardView, forecast: &Forecast<'_>) -> Result<(), Unfit> {
     }
 }
 
-/// The nodes whose zones have the fewest replicas.
-fn least_crowded<'d, 'a>(
-    draft: &'d Draft<'a>,
+/// The suitable node with the best rank, and the first of equal ones. This runs for each shard of a lost zone, so the rank, which
+/// costs less, is compared first.
+fn choose(
+    draft: &Draft<'_>,
     shard: &ShardView,
     kept: &[NodeId],
-    forecasts: Vec<&'d Forecast<'a>>,
-) -> Option<Targets<'d, 'a>> {
-    let rule = draft.rule(shard);
-    let replicas_in_zone = |forecast: &&Forecast<'_>| replicas_in_zone(draft, rule, kept, forecast.node.id);
-    let least = forecasts.iter().map(replicas_in_zone).min()?;
-    let forecasts = forecasts.into_iter().filter(|forecast| replicas_in_zone(forecast) == least);
-    Some(Targets { draft, forecasts: forecasts.collect(), kind: ReplicaKind::Voter, replicas_in_zone: least })
+    kind: ReplicaKind,
+    is_suitable: impl Fn(&Forecast<'_>) -> bool,
+) -> Option<Targets> {
+    let crowding = draft.crowding(shard, kept.iter().copied());
+    let mut best: Option<(Rank, &Forecast<'_>)> = None;
+    for forecast in draft.forecasts.values().filter(|forecast| usability(shard, forecast).is_ok()) {
+        let is_open = draft.check_arrivals_at(forecast, kind).is_ok();
+        let share = if is_open { forecast.share(forecast.bytes) } else { f64::INFINITY };
+        let rank = Rank { replicas_in_zone: crowding.at(forecast.index), share };
+        if best.is_none_or(|(best, _)| rank < best) && is_suitable(forecast) {
+            best = Some((rank, forecast));
+        }
+    }
+
+    let (rank, forecast) = best?;
+    let best = draft.check_arrivals_at(forecast, kind).map(|()| forecast.node.id);
+    Some(Targets { best, replicas_in_zone: rank.replicas_in_zone })
 }
 
-impl Targets<'_, '_> {
+impl Targets {
     /// The node with the most free disk space that is below its limit of incoming replicas.
-    pub(super) fn best(&self) -> Result<NodeId, Hold> {
-        let forecasts = self.forecasts.iter();
-        let open =
-            forecasts.filter(|forecast| self.draft.check_arrivals(forecast.node.id, self.kind).is_ok());
-        let emptiest = open.min_by(|one, other| {
-            let shares = one.share(one.bytes).total_cmp(&other.share(other.bytes));
-            shares.then(one.node.id.cmp(&other.node.id))
-        });
-        let best = emptiest.or(self.forecasts.first());
-        let best = best.expect("the candidates with the lowest count are never empty").node.id;
-        self.draft.check_arrivals(best, self.kind).map(|()| best)
+    pub(super) fn best(self) -> Result<NodeId, Hold> {
+        self.best
     }
 }
 
