@@ -111,7 +111,7 @@ impl Sender {
         self.call(address, request, limit, left).await
     }
 
-    async fn call(
+    pub(super) async fn call(
         &self,
         address: &str,
         request: &Request,

@@ -26,7 +26,7 @@ use crate::retry;
 use crate::retry::{AttemptState, Next};
 use crate::routes::Routes;
 use members::MemberFollower;
-use routing::{RouteSource, is_about_placement};
+use routing::{Lookups, RouteSource, is_about_placement};
 
 /// Attempts for which a rejected request id is replaced. A rejection contains the cluster's time, so the next
 /// id is usually right. But leaders whose clocks differ by hours could reject the ids alternately.
@@ -68,8 +68,7 @@ pub struct Sender {
     /// The node to ask for routes before the next request. Asking only then does not delay the completed request, and
     /// a client with a single request never asks.
     route_source: Arc<Mutex<Option<RouteSource>>>,
-    last_learned_ms: Arc<Mutex<Option<u64>>>,
-    last_located_ms: Arc<Mutex<Option<u64>>>,
+    lookups: Arc<Lookups>,
     probes: Arc<Probes>,
     permits: Arc<Permits>,
     /// Separate, so that watches never take the permits of other requests.
@@ -101,8 +100,7 @@ impl Sender {
             started: Instant::now(),
             routes: Arc::new(Mutex::new(routes)),
             route_source: Arc::default(),
-            last_learned_ms: Arc::default(),
-            last_located_ms: Arc::default(),
+            lookups: Arc::default(),
             probes: Arc::default(),
             permits: Arc::default(),
             watch_permits: Arc::default(),

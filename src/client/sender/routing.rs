@@ -2,6 +2,7 @@
 //! errors, and with lookups when these show that the routes are outdated. Routes are only hints.
 
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -25,6 +26,20 @@ const LEARN_DEADLINE: Duration = Duration::from_millis(500);
 const LEARN_INTERVAL_MS: u64 = 1_000;
 /// The same for the route of one key. Until the client has it, a node forwards the requests of that shard.
 const LOCATE_INTERVAL_MS: u64 = 50;
+/// After so many successful lookups of single keys, the client requests all routes. It probably uses many shards.
+const LOCATES_PER_LIST: u32 = 16;
+/// Minimum time between two such requests, in milliseconds. The list can have megabytes.
+const LIST_INTERVAL_MS: u64 = 30_000;
+const LIST_DEADLINE: Duration = Duration::from_secs(10);
+
+/// When the client has last requested routes.
+#[derive(Default)]
+pub(super) struct Lookups {
+    learned_ms: Mutex<Option<u64>>,
+    located_ms: Mutex<Option<u64>>,
+    listed_ms: Mutex<Option<u64>>,
+    locates: AtomicU32,
+}
 
 /// A node whose response has shown that the routes are outdated.
 pub(super) struct RouteSource {
@@ -103,7 +118,7 @@ impl Sender {
         };
 
         let has_time = || end.saturating_duration_since(Instant::now()) > LEARN_DEADLINE;
-        if has_time() && self.try_start_lookup(&self.last_learned_ms, LEARN_INTERVAL_MS) {
+        if has_time() && self.try_start_lookup(&self.lookups.learned_ms, LEARN_INTERVAL_MS) {
             self.learn(&address).await;
         }
 
@@ -111,7 +126,7 @@ impl Sender {
         if let Some(key) = key
             && self.with_routes(|routes| routes.lacks_route(&key, answered.as_ref()))
             && has_time()
-            && self.try_start_lookup(&self.last_located_ms, LOCATE_INTERVAL_MS)
+            && self.try_start_lookup(&self.lookups.located_ms, LOCATE_INTERVAL_MS)
         {
             self.locate(&address, key).await;
         }
@@ -142,8 +157,36 @@ impl Sender {
     async fn locate(&self, address: &str, key: Key) {
         let (request, route_of) = RoutingRequest::locate(key).into_parts();
         let response = self.attempt(address, &request, LEARN_DEADLINE).await;
-        if let Ok(route) = response.and_then(route_of) {
-            self.with_routes(|routes| routes.learn_route(route));
+        let Ok(route) = response.and_then(route_of) else {
+            return;
+        };
+        self.with_routes(|routes| routes.learn_route(route));
+
+        let locates = self.lookups.locates.fetch_add(1, Ordering::Relaxed);
+        if locates % LOCATES_PER_LIST == LOCATES_PER_LIST - 1
+            && self.try_start_lookup(&self.lookups.listed_ms, LIST_INTERVAL_MS)
+        {
+            spawn(self.clone().learn_all(address.to_owned()));
+        }
+    }
+
+    /// Requests the routes of all shards, in a task of its own. The first response from a shard then shows its leader.
+    async fn learn_all(self, address: String) {
+        let cluster = self.with_routes(|routes| routes.cluster());
+        let (request, routes_of) = RoutingRequest::routes(0).into_parts();
+        let Ok((_, all)) =
+            self.call(&address, &request, LIST_DEADLINE, LIST_DEADLINE).await.and_then(routes_of)
+        else {
+            return;
+        };
+
+        for route in all {
+            self.with_routes(|routes| {
+                // The endpoints may lead to another cluster by now.
+                if routes.cluster() == cluster {
+                    routes.learn_route(route);
+                }
+            });
         }
     }
 

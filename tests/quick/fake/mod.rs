@@ -435,6 +435,11 @@ impl State {
                 let leader = self.leader_of(shard.id).map(NodeId);
                 Ok(Response::Routing(RoutingResponse::Locate(ShardRoute { shard, leader })))
             }
+            Request::Routing(RoutingRequest::Routes(_)) => {
+                let routes =
+                    self.shards.iter().map(|shard| ShardRoute { shard: shard.clone(), leader: None });
+                Ok(Response::Routing(RoutingResponse::Routes(0, routes.collect())))
+            }
             Request::Admin(AdminRequest::Overview(query)) => self.overview(query),
             Request::Admin(AdminRequest::Explain(shard)) => self.explain(shard),
             Request::Admin(AdminRequest::Arrange(arrangement)) => self.arrange(arrangement),

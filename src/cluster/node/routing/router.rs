@@ -157,6 +157,11 @@ impl Router {
         routes.into_iter().map(|route| route.shard).collect()
     }
 
+    /// Like [`Router::known`], without copies. `visit` must not use the router.
+    pub fn for_each_shard(&self, visit: impl FnMut(&ShardDescriptor)) {
+        self.with_routes(|routes| routes.shards().for_each(visit));
+    }
+
     /// See [`Routes::take_unanswered`].
     pub fn take_unanswered(&self) -> Vec<ShardDescriptor> {
         self.with_routes(Routes::take_unanswered)

@@ -43,6 +43,8 @@ struct KeyPart {
 struct KnownShard {
     shard: ShardDescriptor,
     leader: Option<NodeId>,
+    /// The number of its parts. They are within its range.
+    parts: usize,
     /// Failed requests since the last answer.
     failures: usize,
     /// While reads search for the leader: the nodes that have answered as followers, or failed. Each is tried once, since the leader
@@ -193,6 +195,11 @@ impl Routes {
         is_part.then(|| known.route())
     }
 
+    /// All shards with a route.
+    pub fn shards(&self) -> impl Iterator<Item = &ShardDescriptor> {
+        self.shards.values().map(|known| &known.shard)
+    }
+
     /// The number of the last change, at least 1.
     pub fn changes(&self) -> u64 {
         self.changes
@@ -225,8 +232,12 @@ impl Routes {
     }
 
     fn drop_shard(&mut self, shard: ShardId) {
-        self.parts.retain(|_, part| part.shard != shard);
-        self.shards.remove(&shard);
+        let Some(known) = self.shards.remove(&shard) else {
+            return;
+        };
+        for (part, _) in self.overlapping(&known.shard.range).into_iter().filter(|(_, of)| *of == shard) {
+            self.parts.remove(&part.start);
+        }
     }
 
     /// Assigns the shard its range, except what newer shards have.
@@ -238,13 +249,14 @@ impl Routes {
             let bounds = self.shards[&other].shard.epoch.bounds;
             if bounds < shard.epoch.bounds {
                 self.remove_range(&part, &shard.range, other);
-            } else {
-                free = free.iter().flat_map(|range| range.without(&part)).collect();
+            } else if let Some(rest) = free.pop() {
+                free.extend(rest.without(&part));
             }
         }
         if free.is_empty() {
             return;
         }
+        let parts = free.len();
         for range in free {
             self.insert(range, shard.id);
         }
@@ -253,6 +265,7 @@ impl Routes {
             // The leader stays, unless it is no longer a replica.
             leader: before.filter(|leader| shard.replica_on(*leader).is_some()),
             shard,
+            parts,
             failures: 0,
             ruled_out: BTreeSet::new(),
             is_redirected: false,
@@ -261,8 +274,12 @@ impl Routes {
         self.shards.insert(known.shard.id, known);
     }
 
+    /// The parts that overlap a range, in the order of their keys.
     fn overlapping(&self, range: &KeyRange) -> Vec<(KeyRange, ShardId)> {
-        let parts = self.parts.iter().map(|(start, part)| {
+        let before = self.parts.range::<Key, _>(..&range.start).next_back();
+        let inside =
+            self.parts.range::<Key, _>(&range.start..).take_while(|(start, _)| range.contains(start));
+        let parts = before.into_iter().chain(inside).map(|(start, part)| {
             let range = KeyRange { start: start.clone(), end: part.end.clone() };
             (range, part.shard)
         });
@@ -271,11 +288,14 @@ impl Routes {
 
     fn remove_range(&mut self, part: &KeyRange, range: &KeyRange, shard: ShardId) {
         self.parts.remove(&part.start);
-        for rest in part.without(range) {
-            self.insert(rest, shard);
-        }
-        if !self.parts.values().any(|part| part.shard == shard) {
+        let rests = part.without(range);
+        let known = self.shards.get_mut(&shard).expect("the shard of a part is known");
+        known.parts = known.parts + rests.len() - 1;
+        if known.parts == 0 {
             self.shards.remove(&shard);
+        }
+        for rest in rests {
+            self.insert(rest, shard);
         }
     }
 
@@ -339,7 +359,10 @@ mod tests {
 
     #[track_caller]
     fn check(learned: &str, expected: &str) {
-        assert_eq!(shown(&routes(learned)), expected, "after {learned}");
+        let routes = routes(learned);
+        assert_eq!(shown(&routes), expected, "after {learned}");
+        let with_parts: BTreeSet<ShardId> = routes.parts.values().map(|part| part.shard).collect();
+        assert!(routes.shards().map(|shard| shard.id).eq(with_parts), "after {learned}");
     }
 
     #[test]
