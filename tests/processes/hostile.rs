@@ -30,9 +30,11 @@ use http::Request;
 use prost::Message;
 use quorate::env::open_files;
 use quorate::server::ports::{SCANS_OPEN_MAX, request_budget};
+use quorate::testkit::processes::{Namespace, Processes};
 use quorate::wire::proto::v1;
 use quorate::wire::proto::v1::kv_client::KvClient;
 use quorate::wire::proto::v1::transport_client::TransportClient;
+use rustix::process::{Resource, getrlimit};
 use support::Rig;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;
@@ -74,7 +76,13 @@ impl TestNode {
 
     async fn start_with(arguments: &[&str]) -> TestNode {
         open_files::raise_limit();
-        let mut rig = Rig::start_nodes(1, arguments).await;
+        // With more open files, the port for nodes would accept more than 1,024 connections.
+        let files = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX).min(16_384);
+        let namespace =
+            Namespace { before: vec!["prlimit".into(), format!("--nofile={files}")], ..Namespace::default() };
+        let mut rig =
+            Rig::start_with(1, arguments, |options| Processes::at(vec![namespace], options).unwrap()).await;
+
         let address = format!("http://{}", rig.processes.client_address(0));
         let pid = rig.processes.pid(0).unwrap();
         let status = rig.ready(&[0]).await.remove(0);

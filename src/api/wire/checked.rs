@@ -86,7 +86,7 @@ impl<T: Message> Encoder for ChecksumEncoder<T> {
 #[derive(Debug)]
 pub struct ChecksumDecoder<U>(PhantomData<U>);
 
-impl<U: Message + Default> Decoder for ChecksumDecoder<U> {
+impl<U: Message + Default + 'static> Decoder for ChecksumDecoder<U> {
     type Item = U;
     type Error = Status;
 

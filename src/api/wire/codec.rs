@@ -3,6 +3,7 @@
 //! An empty repeated field needs 2 bytes in a message but about 100 bytes in memory, so that a message of 8
 //! MiB could allocate 400 MiB. The fields are therefore counted before the message is decoded.
 
+use std::any::TypeId;
 use std::marker::PhantomData;
 
 use bytes::{Buf as _, Bytes};
@@ -13,10 +14,13 @@ use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder};
 use tonic_prost::ProstEncoder;
 
 use crate::error::Error;
+use crate::wire::proto::v1;
 use crate::wire::status::to_status;
 
 /// Maximum number of fields in a message, counting each repetition. The largest messages have a few thousand.
 const FIELDS_MAX: usize = 64 * 1024;
+/// The same for the answers with a field for each shard. Only a node can send them.
+const LISTED_FIELDS_MAX: usize = 1024 * 1024;
 
 /// The codec of all gRPC calls. `proto/generate` puts it into the generated code.
 #[derive(Debug, Clone)]
@@ -47,11 +51,11 @@ where
     }
 }
 
-/// Rejects messages with more than `FIELDS_MAX` fields.
+/// Rejects messages with too many fields.
 #[derive(Debug, Clone)]
 pub struct BoundedDecoder<U>(PhantomData<U>);
 
-impl<U: Message + Default> Decoder for BoundedDecoder<U> {
+impl<U: Message + Default + 'static> Decoder for BoundedDecoder<U> {
     type Item = U;
     type Error = Status;
 
@@ -62,11 +66,13 @@ impl<U: Message + Default> Decoder for BoundedDecoder<U> {
 }
 
 /// Decodes the message of a call.
-pub fn decode<U: Message + Default>(bytes: Bytes) -> Result<U, Status> {
+pub fn decode<U: Message + Default + 'static>(bytes: Bytes) -> Result<U, Status> {
     let wrong = |error: DecodeError| Status::internal(error.to_string());
     let fields = count_fields(&bytes).map_err(wrong)?;
-    if fields > FIELDS_MAX {
-        let error = Error::invalid("request", format!("{fields} fields exceed the limit of {FIELDS_MAX}"));
+    let lists = [TypeId::of::<v1::OverviewResponse>(), TypeId::of::<v1::WatchRoutesResponse>()];
+    let fields_max = if lists.contains(&TypeId::of::<U>()) { LISTED_FIELDS_MAX } else { FIELDS_MAX };
+    if fields > fields_max {
+        let error = Error::invalid("request", format!("{fields} fields exceed the limit of {fields_max}"));
         return Err(to_status(&error, None));
     }
     U::decode(bytes).map_err(wrong)
@@ -84,9 +90,16 @@ fn count_fields(mut bytes: &[u8]) -> Result<usize, DecodeError> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use quorate_base::types::overview::{Overview, ShardOverview};
+    use quorate_base::types::report::{Load, ShardReport};
+    use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor, Size};
+    use quorate_base::types::{KeyRange, NodeId, ReplicaId, ShardId};
     use tonic::Code;
 
-    use crate::wire::proto::v1;
+    use crate::wire::connector::MESSAGE_BYTES_MAX;
+    use crate::wire::convert::admin::{overview_of, overview_out};
 
     use super::*;
 
@@ -99,5 +112,34 @@ mod tests {
         assert_eq!(refused.code(), Code::InvalidArgument);
         let torn = decode::<v1::WriteRequest>(Bytes::from_static(&[0x12, 9])).unwrap_err();
         assert_eq!(torn.code(), Code::Internal);
+    }
+
+    fn listed_shard(number: u64) -> ShardOverview {
+        let id = ShardId(number);
+        let replicas = [1, 2, 3].map(|node| Replica { id: ReplicaId(3 * number + node), node: NodeId(node) });
+        let range = KeyRange::of_prefix(format!("customers/orders/{number:012}").as_bytes());
+        let report = ShardReport {
+            shard: id,
+            epoch: Epoch::default(),
+            leader: replicas[0].id,
+            term: 7,
+            led_for: Duration::from_secs(86_400),
+            learners: Vec::new(),
+            lags: replicas.iter().map(|replica| (replica.id, 1)).collect(),
+            size: Size { keys: 1 << 20, bytes: 1 << 30 },
+            load: Load { operations: 1_000, bytes: 1 << 20 },
+            sample: Vec::new(),
+        };
+        let shard = ShardDescriptor { id, range, epoch: report.epoch, replicas: replicas.into() };
+        ShardOverview { shard, report: Some(report), busy_for: Duration::ZERO, quiet_for: Duration::ZERO }
+    }
+
+    #[test]
+    fn an_overview_of_100_000_shards_is_encoded_and_decoded() {
+        let shards = (1..=100_000).map(listed_shard).collect();
+        let overview = Overview { driver: NodeId(1), shards, ..Overview::default() };
+        let encoded = overview_out(overview.clone()).encode_to_vec();
+        assert!(encoded.len() < MESSAGE_BYTES_MAX / 3, "{} bytes", encoded.len());
+        assert!(overview_of(decode(encoded.into()).unwrap()).unwrap() == overview);
     }
 }

@@ -17,7 +17,10 @@ use crate::wire::{codec, status};
 /// Decodes the bytes as one kind of message. Returns whether they are valid.
 type Reader = fn(Bytes) -> bool;
 
-fn read<M: Message + Default, T>(bytes: Bytes, convert: impl FnOnce(M) -> crate::error::Result<T>) -> bool {
+fn read<M: Message + Default + 'static, T>(
+    bytes: Bytes,
+    convert: impl FnOnce(M) -> crate::error::Result<T>,
+) -> bool {
     codec::decode::<M>(bytes).is_ok_and(|message| convert(message).is_ok())
 }
 

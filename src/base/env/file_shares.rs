@@ -10,12 +10,14 @@ const PART: usize = 16;
 
 /// The buffer's manifest has space for this many kept files.
 pub const KEPT_FILES_MAX: usize = 1_000;
-/// Each other node opens three connections.
-const NODE_CONNECTIONS_MAX: usize = 1_024;
+/// Each other node opens up to four connections. Those above this number share the files of the log, which needs far fewer.
+const NODE_CONNECTIONS_USUAL: usize = 1_024;
 const REJECTED_CONNECTIONS_MAX: usize = 64;
 
 /// An accepted connection has a second handle, to close it.
 const FILES_PER_CONNECTION: usize = 2;
+/// This node opens one in return.
+const FILES_PER_NODE_CONNECTION: usize = FILES_PER_CONNECTION + 1;
 /// Those for nodes, clients, the HTTP API and the etcd API.
 const REJECTING_PORTS: usize = 4;
 
@@ -41,9 +43,12 @@ impl FileShares {
     pub fn of(limit: usize) -> FileShares {
         let part = (limit / PART).max(1);
         let kept_files = part.min(KEPT_FILES_MAX);
-        let node_connections = part.min(NODE_CONNECTIONS_MAX);
+        let further_connections =
+            part.saturating_sub(NODE_CONNECTIONS_USUAL) / (FILES_PER_NODE_CONNECTION + 1);
+        let node_connections = part.min(NODE_CONNECTIONS_USUAL) + further_connections;
         let rejected_connections = (part / PART).clamp(1, REJECTED_CONNECTIONS_MAX);
-        let (log_segments, tables) = (part, part);
+        let log_segments = part - further_connections * FILES_PER_NODE_CONNECTION;
+        let tables = part;
         let accepted = node_connections + REJECTING_PORTS * 2 * rejected_connections;
         let sockets = accepted * FILES_PER_CONNECTION + node_connections;
         let taken = OTHER_FILES.min(limit / 4) + log_segments + tables + kept_files + sockets;
@@ -77,6 +82,6 @@ mod tests {
         let rows = [1_024, 4_096, 65_536].map(FileShares::of);
         let rows =
             rows.map(|row| (row.client_connections, row.node_connections, row.tables, row.log_segments));
-        assert_eq!(rows, [(160, 64, 64, 64), (1_024, 256, 256, 256), (25_996, 1_024, 4_096, 4_096)]);
+        assert_eq!(rows, [(160, 64, 64, 64), (1_024, 256, 256, 256), (25_996, 1_792, 4_096, 1_792)]);
     }
 }
