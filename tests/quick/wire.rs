@@ -319,6 +319,9 @@ impl RecordingNode {
             Request::Admin(AdminRequest::Overview(_)) => {
                 Response::Admin(AdminResponse::Overview(Box::new(admin::overview())))
             }
+            Request::Admin(AdminRequest::StartOverview(_)) => {
+                Response::Admin(AdminResponse::StartOverview(Box::new(admin::overview())))
+            }
             Request::Admin(AdminRequest::Explain(_)) => {
                 Response::Admin(AdminResponse::Explain(Box::new(admin::explained())))
             }

@@ -491,6 +491,7 @@ impl Machine {
             member: assembly.member.clone(),
             starts: self.starts.clone(),
             dry_run: false,
+            addresses_hash: 0,
         };
         let connection = (IdentityCell::of(assembly.identity), Arc::clone(&assembly.boot.channel));
         Introductions::new(

@@ -3604,6 +3604,10 @@ pub struct OverviewRequest {
     /// Also returns the shards. Default: false.
     #[prost(bool, tag = "2")]
     pub shards: bool,
+    /// Set only by a starting node, to its id. It then gets just the rules, and the groups that it may have to wait for with their
+    /// operators. Default: 0.
+    #[prost(uint64, tag = "3")]
+    pub starting_node: u64,
 }
 /// Placement's view of a node.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6519,6 +6523,9 @@ pub struct Introduction {
     /// The receiver reports an objection, if any, and stores nothing.
     #[prost(bool, tag = "4")]
     pub only_asked: bool,
+    /// A hash of the addresses of all members that the sender knows. 0: not given.
+    #[prost(fixed64, tag = "5")]
+    pub addresses_hash: u64,
 }
 /// A node must not run, because another process uses its identity.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6539,7 +6546,7 @@ pub struct Welcome {
     /// Set if the introduced node must not run.
     #[prost(message, optional, tag = "2")]
     pub objection: ::core::option::Option<Objection>,
-    /// The other nodes that the responding node knows.
+    /// The other nodes that the responding node knows. Empty if their addresses have the hash in the introduction.
     #[prost(message, repeated, tag = "3")]
     pub members: ::prost::alloc::vec::Vec<Member>,
 }

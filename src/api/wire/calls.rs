@@ -226,6 +226,11 @@ impl Outgoing {
                 let overview = admin::overview_of(response.into_inner())?;
                 Ok(AdminResponse::Overview(Box::new(overview)))
             }
+            AdminRequest::StartOverview(node) => {
+                let request = admin::starting_node_out(node, self.cluster);
+                let response = self.administration().overview(self.wrap(request)).await?;
+                Ok(AdminResponse::StartOverview(Box::new(admin::overview_of(response.into_inner())?)))
+            }
             AdminRequest::Explain(shard) => {
                 let request = admin::explain_out(shard, self.cluster);
                 let response = self.administration().explain(self.wrap(request)).await?;

@@ -220,9 +220,9 @@ impl Peer {
             let connector = Connector::new(address, &what, keep_alive, shared.tls.clone());
             Arc::new(connector.in_runtime(shared.runtime.clone()))
         };
-        let (keep_alive, snapshots_keep_alive) = match shared.owner {
-            Owner::Node(_) => (KeepAlive::NODE, KeepAlive::SNAPSHOTS),
-            Owner::Client(_) => (KeepAlive::CLIENT, KeepAlive::CLIENT),
+        let keep_alive = match shared.owner {
+            Owner::Node(_) => KeepAlive::NODE,
+            Owner::Client(_) => KeepAlive::CLIENT,
         };
         let token = match &shared.owner {
             Owner::Node(_) => None,
@@ -248,7 +248,7 @@ impl Peer {
         Peer {
             bulk,
             urgent: connector(keep_alive),
-            snapshot: connector(snapshots_keep_alive),
+            snapshot: connector(keep_alive),
             what: what.as_str().into(),
             member,
             appends: heartbeats.sibling(),

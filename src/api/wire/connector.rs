@@ -41,33 +41,28 @@ pub const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// HTTP/2 keep-alive pings, which detect a dead connection. A node answers pings while it processes requests,
 /// so that a slow node keeps its connections.
+///
+/// Pings are sent only during calls and streams. Otherwise they would be most of the traffic of a large, idle cluster.
 #[derive(Debug, Clone, Copy)]
 pub struct KeepAlive {
     /// Time without data before a ping.
     interval: Duration,
     /// Time limit for the response to a ping.
     timeout: Duration,
-    /// Also sends pings while no call is running.
-    idle: bool,
 }
 
 impl KeepAlive {
     /// Between nodes. The timeout is long, because a broken connection interrupts all groups. Raft detects a
     /// dead node sooner.
-    pub const NODE: KeepAlive = KeepAlive {
-        interval: Duration::from_millis(1_000),
-        timeout: Duration::from_millis(2_000),
-        idle: true,
-    };
-    /// Between nodes, for snapshots. This connection is usually idle.
-    pub const SNAPSHOTS: KeepAlive = KeepAlive { idle: false, ..KeepAlive::NODE };
+    pub const NODE: KeepAlive =
+        KeepAlive { interval: Duration::from_millis(1_000), timeout: Duration::from_millis(2_000) };
     /// From a client to a node. Short, so that the client soon retries at another node, which is safe with
     /// the same request id.
     pub const CLIENT: KeepAlive =
-        KeepAlive { interval: Duration::from_millis(250), timeout: Duration::from_millis(500), idle: false };
+        KeepAlive { interval: Duration::from_millis(250), timeout: Duration::from_millis(500) };
     /// From a client to a node, for large messages. On a slow link, a ping or its response waits behind them.
     pub const CLIENT_LARGE: KeepAlive =
-        KeepAlive { interval: Duration::from_secs(1), timeout: Duration::from_secs(20), idle: false };
+        KeepAlive { interval: Duration::from_secs(1), timeout: Duration::from_secs(20) };
 
     /// The time after which the calls on a silent connection fail.
     pub fn silence_max(self) -> Duration {
@@ -278,7 +273,7 @@ fn endpoint(address: &str, keep_alive: KeepAlive) -> Result<Endpoint> {
     Ok(endpoint
         .http2_keep_alive_interval(keep_alive.interval)
         .keep_alive_timeout(keep_alive.timeout)
-        .keep_alive_while_idle(keep_alive.idle)
+        .keep_alive_while_idle(false)
         // Responses may arrive after their calls timed out. By default, 1,024 of them close the connection
         // and with it the streams of all groups. That many calls can time out at once when a node is briefly
         // busy.

@@ -1,6 +1,7 @@
 //! The overview and explanations that placement sends to administrators. Pure.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use quorate_base::types::limits::Limited;
 use quorate_base::types::operator::Operator;
@@ -15,10 +16,12 @@ use quorate_base::types::{NodeId, ShardId, Timestamp, read_replicas};
 
 use crate::placement::observed::ObservedState;
 use crate::placement::operator::{Progress, progress};
-use crate::placement::plan;
-use crate::placement::plan::Finding as Found;
+use crate::placement::plan::{Explanation, Finding as Found};
 use crate::placement::state::PlacementState;
 use crate::placement::view::View;
+
+/// Voters with which a group survives the loss of one.
+pub const SAFE_VOTERS: usize = 3;
 
 /// The data from which overviews are made.
 pub struct OverviewSource<'a> {
@@ -56,10 +59,9 @@ impl OverviewSource<'_> {
         }
     }
 
-    /// Why the replicas of a shard are where they are; `None` when placement does not know the shard.
-    pub fn explain(&self, id: ShardId) -> Option<Explained> {
-        let explanation = plan::explain(self.view, self.policy, self.now, id)?;
-        let shard = self.view.shard(id)?;
+    /// What the planner has found for a shard of the view, as administrators get it.
+    pub fn explained(&self, explanation: Explanation) -> Option<Explained> {
+        let shard = self.view.shard(explanation.shard)?;
         let paused = self.state.is_paused().then(|| Finding {
             aim: "placement".to_owned(),
             state: "held".to_owned(),
@@ -165,6 +167,41 @@ impl OverviewSource<'_> {
         let others =
             others.map(|(name, value)| Setting { name: name.clone(), value: value.clone(), is_set: true });
         settings.chain(others).collect()
+    }
+}
+
+/// What a starting node may have to wait for: placement's own group, and the shards that have too few voters, or a replica on this
+/// node or on a member that it replaces. With their operators and the rules, but without the nodes.
+pub fn for_start(state: &PlacementState, observed: &ObservedState, node: NodeId, now: Duration) -> Overview {
+    let replaced =
+        state.members().filter(|other| state.member(node).is_some_and(|own| own.can_replace(other)));
+    let nodes: Vec<NodeId> = replaced.map(|member| member.id).chain([node]).collect();
+    let concerns = |shard: &&ShardDescriptor| {
+        let learners = observed.last_report(shard.id).map_or(&[][..], |report| &report.learners);
+        let voters = shard.voting_replicas().filter(|replica| !learners.contains(&replica.id));
+        voters.count() < SAFE_VOTERS || nodes.iter().any(|node| shard.replica_on(*node).is_some())
+    };
+
+    let view = View {
+        shards: state
+            .shards()
+            .filter(concerns)
+            .map(|shard| (shard.id, observed.shard_view(shard, now)))
+            .collect(),
+        placement: observed
+            .descriptor(state, ShardId::PLACEMENT)
+            .map(|group| observed.shard_view(group, now)),
+        ..View::default()
+    };
+    let source =
+        OverviewSource { state, observed, view: &view, policy: &Policy::default(), now: Timestamp::ZERO };
+    let operators = state.operators().filter(|(operator, _)| view.shard(operator.shard).is_some());
+    Overview {
+        paused: state.is_paused(),
+        shards: view.groups().map(|group| source.shard(&group.descriptor)).collect(),
+        operators: operators.map(|(operator, number)| source.operator(operator, number)).collect(),
+        rules: state.rules().to_vec(),
+        ..Overview::default()
     }
 }
 

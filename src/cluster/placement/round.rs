@@ -28,8 +28,8 @@ pub struct Change {
     pub events: Vec<String>,
 }
 
-/// All changes of this round, in the order in which they must be applied.
-pub fn changes(
+/// The changes that come before those of [`planned`], in the order in which they must be applied.
+pub fn upkeep(
     state: &PlacementState,
     observed: &ObservedState,
     view: &View,
@@ -42,10 +42,12 @@ pub fn changes(
     changes.extend(node_removals(state, view, policy));
     let removal = access::removal_of_secrets(state);
     changes.extend(removal.map(|command| Change { command, events: Vec::new() }));
-    if !state.is_paused() {
-        changes.extend(recorded_operators(plan(view, policy, now)));
-    }
     changes
+}
+
+/// The changes that record new operators. This is the long part of a round, and it needs only the view.
+pub fn planned(state: &PlacementState, view: &View, policy: &Policy, now: Timestamp) -> Vec<Change> {
+    if state.is_paused() { Vec::new() } else { recorded_operators(plan(view, policy, now)) }
 }
 
 /// Ends operators that are done, stale or timed out.
@@ -367,7 +369,8 @@ mod tests {
             let now = Duration::from_secs(at_s);
             let wall = Timestamp::from_wall(WALL.wall_ms() + at_s * 1_000);
             let view = self.observed.current_view(&self.state, &self.policy, now, wall);
-            let changes = changes(&self.state, &self.observed, &view, &self.policy, wall);
+            let mut changes = upkeep(&self.state, &self.observed, &view, &self.policy, wall);
+            changes.extend(planned(&self.state, &view, &self.policy, wall));
             let events = changes.iter().flat_map(|change| change.events.clone());
             let events = events.collect();
             for change in changes {

@@ -71,9 +71,10 @@ impl History {
         self.shard_starts.retain(|shard, _| used.contains(shard));
     }
 
-    /// The question for what is missing here.
-    pub fn query(&self, with_copies: bool) -> HistoryQuery {
-        let known = self.samples.iter().filter_map(|(node, samples)| {
+    /// The question to a node for what is missing here.
+    pub fn query(&self, asked: NodeId, with_copies: bool) -> HistoryQuery {
+        let wanted = self.samples.iter().filter(|(node, _)| with_copies || **node == asked);
+        let known = wanted.filter_map(|(node, samples)| {
             Some((*node, (*samples.first_key_value()?.0, *samples.last_key_value()?.0)))
         });
         HistoryQuery { known: known.collect(), with_copies }
@@ -198,7 +199,7 @@ mod tests {
 
     /// Returns the number of samples that were sent.
     fn copy(to: &mut History, (node, from): (u64, &History), with_copies: bool) -> usize {
-        let part = from.part(NodeId(node), &to.query(with_copies));
+        let part = from.part(NodeId(node), &to.query(NodeId(node), with_copies));
         let count = part.samples.len();
         to.add(NodeId(node), part);
         count
@@ -236,7 +237,7 @@ mod tests {
         }
         history.complete(3_610_000);
         assert_eq!(shown(&history), ["20 s: 1", "3610 s: 1"]);
-        assert_eq!(history.query(false).known, [(NodeId(1), (20_000, 3_620_000))].into());
+        assert_eq!(history.query(NodeId(1), true).known, [(NodeId(1), (20_000, 3_620_000))].into());
         assert_eq!(history.shard_starts.len(), 1);
     }
 

@@ -21,14 +21,13 @@ use std::fmt;
 use quorate_base::types::overview::ShardOverview;
 use quorate_base::types::rule::Rule;
 use quorate_base::types::{GroupId, NodeId, ReplicaId};
+use quorate_cluster::placement::overview::SAFE_VOTERS;
 use quorate_storage::machine::Membership;
 
 use crate::health::readiness::has_majority;
 
 /// Number of groups that a message names.
 const NAMED_MAX: usize = 5;
-/// Voters with which a group survives the loss of one.
-const SAFE_VOTERS: usize = 3;
 
 /// A reason why a node is not ready for the first time.
 #[derive(Debug, Clone, PartialEq, Eq)]

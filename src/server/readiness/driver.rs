@@ -14,15 +14,15 @@ use quorate_base::types::node::DiskSpace;
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{GroupId, NodeId};
 use quorate_cluster::raft::Group;
-use quorate_storage::machine::Membership;
 
 use crate::health::readiness::{
-    Abilities, Availability, AvailabilityTracker, Fault, Report, has_majority, prevents_readiness, reads_here,
+    Abilities, Availability, AvailabilityTracker, Fault, Report, prevents_readiness, reads_here,
 };
 use crate::health::readiness_state::Phase;
 use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::ports::monitoring::Check;
+use crate::readiness::calls::{CallSchedule, FurtherCalls, Symptoms};
 use crate::readiness::newest_voters::NewestVoters;
 
 /// How often the replicas are checked.
@@ -115,6 +115,7 @@ pub(crate) async fn watch(node: HostCell, leader_timeout: Duration, stop: Cancel
 async fn check_regularly(host: &Host, leader_timeout: Duration, newest: &NewestVoters) {
     let began = Instant::now();
     let mut tracker = AvailabilityTracker::default();
+    let mut schedule = CallSchedule::default();
     let mut ticks = interval(CHECK_INTERVAL);
     loop {
         ticks.tick().await;
@@ -126,15 +127,27 @@ async fn check_regularly(host: &Host, leader_timeout: Duration, newest: &NewestV
         let mut suspects = host.router.take_unanswered();
         suspects.retain(|shard| tracker.without_majority().all(|known| known.id != shard.id));
         suspects.extend(tracker.without_majority().cloned());
-        // Other nodes are only asked if some replica is unavailable, or requests wait for shards on other nodes.
-        let asks = !unserved.is_empty()
-            || !reads_here(&availabilities, &unserved)
-            || host.readiness.has_waiting()
-            || !suspects.is_empty();
-        let answering = match asks {
-            true => answering(host).await,
-            false => BTreeSet::new(),
+
+        let symptoms = Symptoms {
+            reads_here: reads_here(&availabilities, &unserved),
+            has_waiting: host.readiness.has_waiting(),
+            unavailable: suspects.len()
+                + unserved.values().filter(|it| **it != Availability::Filling).count(),
         };
+        let further = schedule.next(began.elapsed(), symptoms);
+        // Other nodes matter only if some replica is unavailable, or requests depend on shards on other nodes.
+        let asks =
+            !unserved.is_empty() || !symptoms.reads_here || symptoms.has_waiting || !suspects.is_empty();
+        let mut answering = BTreeSet::new();
+        if asks {
+            let local = groups.iter().filter(|group| unserved.contains_key(&group.id()));
+            let doubtful = local
+                .flat_map(|group| group.membership().nodes.into_values())
+                .chain(voters_of(&suspects))
+                .collect();
+            answering = find_answering(host, &availabilities, doubtful, further).await;
+        }
+
         let why_unserved = |id: GroupId| {
             let group = groups.iter().find(|group| group.id() == id);
             group.map_or(Fault::NoMajority, |group| newest.why_unserved(group, &answering))
@@ -145,7 +158,7 @@ async fn check_regularly(host: &Host, leader_timeout: Duration, newest: &NewestV
             ShardsElsewhere::default()
         };
         let abilities =
-            Abilities { reads_elsewhere: !readable.is_empty(), knows_users: host.access.is_ready() };
+            Abilities { reads_elsewhere: readable.is_some(), knows_users: host.access.is_ready() };
         let report = tracker.evaluate(&availabilities, &unserved, why_unserved, abilities);
         let (without_leader, longest) = tracker.without_leader(began.elapsed(), &report);
         metrics::groups_without_leader(without_leader, longest);
@@ -177,8 +190,8 @@ fn availability(group: &Group, leader_timeout: Duration) -> Availability {
 /// The shards without a usable replica here.
 #[derive(Default)]
 struct ShardsElsewhere {
-    /// A majority of their nodes answers.
-    readable: Vec<ShardDescriptor>,
+    /// The first one that has a majority on nodes that answer.
+    readable: Option<ShardDescriptor>,
     without_majority: Vec<ShardDescriptor>,
 }
 
@@ -188,20 +201,53 @@ fn shards_elsewhere(
     suspects: Vec<ShardDescriptor>,
     answering: &BTreeSet<NodeId>,
 ) -> ShardsElsewhere {
-    let unrouted = suspects.into_iter().filter(|shard| host.locate_shard(&shard.range.start).is_none());
-    let shards = host.router.known().into_iter().chain(unrouted);
-    let elsewhere = shards.filter(|shard| {
-        let availability = local.get(&shard.id.group());
-        availability.is_none_or(|availability| *availability == Availability::Filling)
-    });
-    let (readable, without_majority) =
-        elsewhere.partition(|shard| has_majority(&Membership::of(&shard.replicas), answering));
-    ShardsElsewhere { readable, without_majority }
+    let mut found = ShardsElsewhere::default();
+    let mut check = |shard: &ShardDescriptor| {
+        if local.get(&shard.id.group()).is_some_and(|availability| *availability != Availability::Filling) {
+            return;
+        }
+        let answers = shard.voting_replicas().filter(|voter| answering.contains(&voter.node)).count();
+        if 2 * answers > shard.voting_replicas().count() {
+            found.readable.get_or_insert_with(|| shard.clone());
+        } else {
+            found.without_majority.push(shard.clone());
+        }
+    };
+
+    host.router.for_each_shard(&mut check);
+    suspects.iter().filter(|shard| host.locate_shard(&shard.range.start).is_none()).for_each(check);
+    found
 }
 
-/// The nodes that answer, including this one.
-pub(crate) async fn answering(host: &Host) -> BTreeSet<NodeId> {
-    let members = host.members.list().into_iter().map(|member| member.id);
-    let queries = members.map(|node| async move { host.answers(node).await.then_some(node) });
-    join_all(queries).await.into_iter().flatten().chain([host.identity.node]).collect()
+fn voters_of(shards: &[ShardDescriptor]) -> Vec<NodeId> {
+    shards.iter().flat_map(|shard| shard.voting_replicas().map(|voter| voter.node)).collect()
+}
+
+/// Also calls the voters of the shards that have no majority according to the table of fitness. They may just have returned.
+async fn find_answering(
+    host: &Host,
+    local: &BTreeMap<GroupId, Availability>,
+    mut doubtful: BTreeSet<NodeId>,
+    further: FurtherCalls,
+) -> BTreeSet<NodeId> {
+    let recent = host.fitness.answering();
+    let elsewhere = shards_elsewhere(host, local, Vec::new(), &recent);
+    doubtful.extend(voters_of(&elsewhere.without_majority));
+    match further {
+        FurtherCalls::None => {}
+        FurtherCalls::OneShard => doubtful.extend(voters_of(elsewhere.readable.as_slice())),
+        FurtherCalls::All => doubtful.extend(&recent),
+    }
+    answering(host, &recent, &doubtful).await
+}
+
+/// The nodes that answer. Only the `doubtful` ones are called; for the others, a `recent` answer is enough.
+pub(crate) async fn answering(
+    host: &Host,
+    recent: &BTreeSet<NodeId>,
+    doubtful: &BTreeSet<NodeId>,
+) -> BTreeSet<NodeId> {
+    let members = doubtful.iter().copied().filter(|node| host.members.get(*node).is_some());
+    let calls: Vec<_> = members.map(|node| async move { host.answers(node).await.then_some(node) }).collect();
+    join_all(calls).await.into_iter().flatten().chain(recent - doubtful).collect()
 }

@@ -8,7 +8,6 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use quorate_api::error::Result;
 use quorate_base::env::tasks::TaskResult;
 use quorate_base::types::overview::Overview;
 use quorate_base::types::rule::{Rule, rule_of};
@@ -26,7 +25,7 @@ use crate::readiness::driver::answering;
 const UNSERVED_PAUSE: Duration = Duration::from_millis(20);
 /// The pause after the first round of questions to other nodes.
 const ROUND_PAUSE_MIN: Duration = Duration::from_millis(50);
-/// The pause doubles up to this, since each round makes placement list all shards.
+/// The pause doubles up to this, since each round makes placement search all shards.
 const ROUND_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// A replica has caught up if it takes at most this long to get and apply all that its leader has committed.
 const CATCH_UP_MAX: Duration = Duration::from_secs(2);
@@ -87,7 +86,9 @@ async fn wait(host: &Host) {
             host.readiness.set_waits(Vec::new());
             sleep(UNSERVED_PAUSE).await;
         }
-        let before = std::mem::replace(&mut answered, answering(host).await);
+        let members: BTreeSet<NodeId> = host.members.list().iter().map(|member| member.id).collect();
+        let recent = host.fitness.answering();
+        let before = std::mem::replace(&mut answered, answering(host, &recent, &(&members - &recent)).await);
         startup.answering = &before | &answered;
         let waits = round(host, &mut startup, &mut growth).await;
         if waits.is_empty() && host.readiness.report().is_ready() {
@@ -109,7 +110,7 @@ async fn round(host: &Host, startup: &mut Startup, growth: &mut Growth) -> Vec<W
     let mut unchecked = host.registry.groups();
     unchecked.retain(|group| !startup.caught_up.contains(&group.replica()) && group.has_heard_leader());
     startup.caught_up.extend(caught_up(host, unchecked).await);
-    let (mut groups, is_paused) = match overview(host).await {
+    let (mut groups, is_paused) = match host.placement.start_overview(Instant::now() + PLACEMENT_MAX).await {
         Ok(overview) => {
             growth.update(startup, &overview);
             (overview.shards.iter().map(|group| startup.recorded(group)).collect(), overview.paused)
@@ -136,12 +137,4 @@ async fn caught_up(host: &Host, groups: Vec<Group>) -> Vec<ReplicaId> {
     });
     let checked: Vec<_> = stream::iter(checks).buffer_unordered(CHECKS_MAX).collect().await;
     checked.into_iter().flatten().collect()
-}
-
-/// The overview of placement, with its own group among the shards.
-async fn overview(host: &Host) -> Result<Box<Overview>> {
-    let until = Instant::now() + PLACEMENT_MAX;
-    let mut overview = host.placement.overview(until).await?;
-    overview.shards.push(host.placement.explain(ShardId::PLACEMENT, until).await?.shard);
-    Ok(overview)
 }

@@ -161,7 +161,9 @@ impl Base {
             Arc::new(FitnessTable::new(self.identity.node, self.stores.wal(), is_stopping, refuses_puts));
 
         let registry = Arc::clone(&self.stores.registry);
-        tasks.spawn("fitness", |stop| Arc::clone(&table).run(self.nodes(), Arc::clone(&self.channel), stop));
+        tasks.spawn("fitness", |stop| {
+            Arc::clone(&table).run(self.nodes(), Arc::clone(&registry), Arc::clone(&self.channel), stop)
+        });
         tasks.spawn("succession", |stop| succession_driver::run(Arc::clone(&table), registry, report, stop));
         table
     }

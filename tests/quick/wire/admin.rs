@@ -291,6 +291,7 @@ pub fn requests() -> Vec<Request> {
         Request::Internal(InternalRequest::Report(Box::new(report()))),
         Request::Admin(AdminRequest::Overview(OverviewQuery { shards: true })),
         Request::Admin(AdminRequest::Overview(OverviewQuery { shards: false })),
+        Request::Admin(AdminRequest::StartOverview(NodeId(4))),
         Request::Admin(AdminRequest::Explain(ShardId(5))),
         Request::Admin(AdminRequest::ListKeyspaces),
         Request::Admin(AdminRequest::ListKeyspaceUsage),

@@ -37,7 +37,16 @@ pub fn overview_query_of(request: v1::OverviewRequest) -> Result<ForCluster<Over
 }
 
 pub fn overview_query_out(query: OverviewQuery, cluster: Option<ClusterId>) -> v1::OverviewRequest {
-    v1::OverviewRequest { cluster_id: cluster_bytes(cluster), shards: query.shards }
+    v1::OverviewRequest { cluster_id: cluster_bytes(cluster), shards: query.shards, starting_node: 0 }
+}
+
+pub fn starting_node_of(request: v1::OverviewRequest) -> Result<ForCluster<NodeId>> {
+    Ok((NodeId(request.starting_node), cluster_of(&request.cluster_id)?))
+}
+
+/// Earlier releases ignore the node, and send all shards.
+pub fn starting_node_out(node: NodeId, cluster: Option<ClusterId>) -> v1::OverviewRequest {
+    v1::OverviewRequest { cluster_id: cluster_bytes(cluster), shards: true, starting_node: node.0 }
 }
 
 pub fn overview_out(overview: Overview) -> v1::OverviewResponse {

@@ -39,6 +39,8 @@ requests! {
     remove_replica: RemoveReplica(name: ReplicaName) -> shard: ShardDescriptor;
     /// Returns placement's view of the cluster.
     overview: Overview(query: OverviewQuery) -> overview: Box<Overview>;
+    /// Returns the part of that view that a starting node needs.
+    start_overview: StartOverview(node: NodeId) -> overview: Box<Overview>;
     /// Returns the reasons for the current placement of a shard.
     explain: Explain(shard: ShardId) -> explained: Box<Explained>;
     /// Changes rules, settings, keyspaces or the administrative state of a node.
@@ -71,6 +73,7 @@ impl AdminRequest {
             AdminRequest::AddReplica(add) => Some(GroupId::Shard(add.shard)),
             AdminRequest::RemoveReplica(name) => Some(GroupId::Shard(name.shard)),
             AdminRequest::Overview(_)
+            | AdminRequest::StartOverview(_)
             | AdminRequest::Explain(_)
             | AdminRequest::Arrange(_)
             | AdminRequest::ListKeyspaces
@@ -90,6 +93,7 @@ impl AdminRequest {
             | AdminRequest::ListKeyspaces
             | AdminRequest::ListAccess => Level::None,
             AdminRequest::Overview(_)
+            | AdminRequest::StartOverview(_)
             | AdminRequest::Explain(_)
             | AdminRequest::DescribeNode
             | AdminRequest::Inspect(_)

@@ -42,6 +42,8 @@ pub struct Introduction {
     pub starts: Vec<StartId>,
     /// The receiver reports an objection, if any, and stores nothing.
     pub dry_run: bool,
+    /// A hash of the addresses of all members that the sender knows, so that they need not be sent back; 0: not given.
+    pub addresses_hash: u64,
 }
 
 /// A node must not run, because another process uses its identity. Contains that process's addresses.

@@ -1,7 +1,7 @@
 //! What a node knows about how well it and the other nodes could lead.
 //!
-//! Each node asks each other one once a second. The answer names the nodes that the other one cannot call. So a node whose port
-//! is closed learns of that through the connections that it opens itself.
+//! Each node asks each other one, as often as `questions.rs` says. The answer names the nodes that the other one cannot call. So a
+//! node whose port is closed learns of that through the connections that it opens itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -19,13 +19,14 @@ use quorate_base::types::NodeId;
 use quorate_storage::wal::Wal;
 
 use crate::node::agent::links::BrokenLinks;
+use crate::node::agent::questions::{Questions, ROUND};
 use crate::node::members::member_list::Nodes;
+use crate::node::replicas::registry::Registry;
 use crate::raft::{DELAY_VALID_FOR, Group};
 
-const ASK_INTERVAL: Duration = Duration::from_secs(1);
 /// A node that needs longer counts as silent.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
-/// An answer is current until the next one is expected.
+/// An answer is current until the next one is expected. Each round without a question extends this.
 const ANSWER_VALID_FOR: Duration = Duration::from_millis(1_500);
 /// The first [`Rest`] of a node. It doubles if the node is slow again within [`REST_MAX`].
 const REST_MIN: Duration = Duration::from_secs(30);
@@ -42,9 +43,11 @@ pub struct FitnessTable {
 
 #[derive(Default)]
 struct Known {
-    /// `None` for a node that has not answered the last call.
+    /// Each with the end of its validity; `None` for a node that has not answered the last call.
     answers: BTreeMap<NodeId, Option<(Instant, Fitness)>>,
     links: BrokenLinks,
+    /// See [`Questions::lag`].
+    lag: Duration,
     is_drained: Option<bool>,
     rest: Option<Rest>,
 }
@@ -78,11 +81,13 @@ impl FitnessTable {
     pub async fn run(
         self: Arc<Self>,
         nodes: Nodes,
+        registry: Arc<Registry>,
         channel: Arc<dyn Channel>,
         stop: CancellationToken,
     ) -> TaskResult {
-        let mut ticks = interval(ASK_INTERVAL);
+        let mut ticks = interval(ROUND);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut round = 0;
         let mut asked = BTreeSet::new();
         let mut calls = FuturesUnordered::new();
 
@@ -95,10 +100,10 @@ impl FitnessTable {
                     asked.remove(&node);
                 }
                 _ = ticks.tick() => {
-                    let nodes = nodes();
-                    self.update_links(&nodes);
-                    let due = nodes.into_iter().filter(|node| *node != self.me && asked.insert(*node));
-                    calls.extend(due.map(|node| self.ask(node, channel.as_ref())));
+                    round += 1;
+                    let due = self.begin_round(round, &nodes(), &asked, &registry);
+                    asked.extend(&due);
+                    calls.extend(due.into_iter().map(|node| self.ask(node, channel.as_ref())));
                 }
             }
         }
@@ -120,7 +125,7 @@ impl FitnessTable {
             silent_nodes: silent.map(|(node, _)| *node).collect(),
             avoids_leadership: known.is_drained == Some(true) || refuses_puts || (self.is_stopping)(),
             broken_links: known.links.count(),
-            lasting_broken_links: known.links.count_lasting(),
+            lasting_broken_links: known.links.count_lasting(known.lag),
             refuses_puts,
         }
     }
@@ -129,10 +134,15 @@ impl FitnessTable {
     pub fn others(&self) -> BTreeMap<NodeId, Fitness> {
         let known = self.known.locked();
         let current = known.answers.iter().filter_map(|(node, answer)| {
-            let (_, fitness) = answer.as_ref().filter(|(at, _)| at.elapsed() < ANSWER_VALID_FOR)?;
+            let (_, fitness) = answer.as_ref().filter(|(until, _)| Instant::now() < *until)?;
             Some((*node, fitness.clone()))
         });
         current.collect()
+    }
+
+    /// Their ids, and that of this node.
+    pub fn answering(&self) -> BTreeSet<NodeId> {
+        self.others().into_keys().chain([self.me]).collect()
     }
 
     pub(super) fn me(&self) -> NodeId {
@@ -158,12 +168,43 @@ impl FitnessTable {
         known.rest = Some(Rest { began: Instant::now(), length, delay });
     }
 
+    /// Returns the nodes to ask now. The calls to those in `asked` are still in progress.
+    fn begin_round(
+        &self,
+        round: u64,
+        members: &[NodeId],
+        asked: &BTreeSet<NodeId>,
+        registry: &Registry,
+    ) -> Vec<NodeId> {
+        self.update_links(members);
+        let questions = Questions::new(self.me, members.len());
+        // A small cluster asks all nodes anyway.
+        let groups = if questions.lag().is_zero() { Vec::new() } else { registry.groups() };
+        let peers: BTreeSet<NodeId> =
+            groups.iter().flat_map(|group| group.membership().nodes.into_values()).collect();
+
+        let mut known = self.known.locked();
+        known.lag = questions.lag();
+        let mut due = Vec::new();
+        for &node in members.iter().filter(|node| **node != self.me && !asked.contains(node)) {
+            let last = known.answers.get_mut(&node).and_then(Option::as_mut);
+            if peers.contains(&node)
+                || questions.is_due(round, node, last.as_ref().map(|(_, fitness)| fitness))
+            {
+                due.push(node);
+            } else if let Some((valid_until, _)) = last {
+                *valid_until += ROUND;
+            }
+        }
+        due
+    }
+
     fn update_links(&self, members: &[NodeId]) {
         let Known { answers, links, .. } = &mut *self.known.locked();
         answers.retain(|node, _| members.contains(node));
 
         let last = answers.iter().map(|(node, answer)| (*node, answer.as_ref().map(|(_, fitness)| fitness)));
-        links.update(self.me, &last.collect(), ASK_INTERVAL);
+        links.update(self.me, &last.collect(), ROUND);
     }
 
     /// Records the answer of a node, and returns that node.
@@ -175,7 +216,10 @@ impl FitnessTable {
             cluster: None,
         };
         let answer = channel.node(node).ask(call).await;
-        self.known.locked().answers.insert(node, answer.ok().map(|fitness| (Instant::now(), fitness)));
+        self.known
+            .locked()
+            .answers
+            .insert(node, answer.ok().map(|fitness| (Instant::now() + ANSWER_VALID_FOR, fitness)));
         node
     }
 }

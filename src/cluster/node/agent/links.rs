@@ -42,8 +42,9 @@ impl BrokenLinks {
         self.0.len() as u32
     }
 
-    pub(super) fn count_lasting(&self) -> u32 {
-        self.0.values().filter(|time| **time > UNREACHABLE_FOR_MIN).count() as u32
+    /// `lag` is how much later a large cluster notices that a node has stopped.
+    pub(super) fn count_lasting(&self, lag: Duration) -> u32 {
+        self.0.values().filter(|time| **time > UNREACHABLE_FOR_MIN + lag).count() as u32
     }
 }
 
@@ -59,7 +60,7 @@ mod tests {
         let mut update = |second: &Fitness, third: Option<&Fitness>| {
             let answers = [(NodeId(2), Some(second)), (NodeId(3), third)].into();
             links.update(NodeId(1), &answers, UNREACHABLE_FOR_MIN);
-            [links.count(), links.count_lasting()]
+            [links.count(), links.count_lasting(Duration::ZERO)]
         };
 
         assert_eq!(update(&well, None), [1, 0]);

@@ -3,6 +3,7 @@
 pub mod forecast;
 pub mod health;
 mod links;
+mod questions;
 mod succession;
 pub mod fitness;
 pub mod succession_driver;

@@ -25,7 +25,7 @@ use quorate_base::types::report::FEATURE_LEVEL_MIN;
 use quorate_base::types::{ClusterId, NodeId};
 
 use crate::node::members::identity::{DataDirectory, IdentityError};
-use crate::node::members::member_list::Members;
+use crate::node::members::member_list::{Members, hash_addresses};
 use crate::node::members::starts::{Claim, Introduced, Start, check_claim};
 use crate::node::members::{releases, starts};
 use crate::placement::state::removal_notice;
@@ -145,6 +145,7 @@ impl Introductions {
             member: own.clone(),
             starts: starts.iter().map(|start| start.id).collect(),
             dry_run: false,
+            addresses_hash: 0,
         };
         Ok(Introductions::new(own, formed.token, hints, members, (identity, channel)))
     }
@@ -167,7 +168,11 @@ impl Introductions {
             Some(introduction) => self.shared.receive(introduction).await,
             None => None,
         };
-        Welcome { from: self.shared.own.clone(), objection, members: self.shared.members.list() }
+
+        let Shared { own, members, .. } = &*self.shared;
+        let knows_all =
+            request.introduction.as_ref().is_some_and(|it| it.addresses_hash == members.addresses_hash());
+        Welcome { from: own.clone(), objection, members: if knows_all { Vec::new() } else { members.list() } }
     }
 
     /// Checks with all reachable nodes whether this process may run as the node. Changes nothing, except that it
@@ -197,7 +202,9 @@ impl Introductions {
 impl Shared {
     /// Introduces this node to all known members, and then to the members that those report.
     async fn round(&self, dry_run: bool) -> Result<(), CopiedDirectory> {
-        let mut due: BTreeSet<String> = self.others().map(|member| member.node_address).collect();
+        let known = self.members.list();
+        let own = Introduction { dry_run, addresses_hash: hash_addresses(known.iter()), ..self.own.clone() };
+        let mut due: BTreeSet<String> = known.into_iter().map(|member| member.node_address).collect();
         due.extend(self.hints.iter().cloned());
         let mut contacted = BTreeSet::from([self.own.member.node_address.clone()]);
         loop {
@@ -205,7 +212,7 @@ impl Shared {
             if due.is_empty() {
                 return Ok(());
             }
-            let another_process_answers = due.iter().map(|address| self.introduce_at(address, dry_run));
+            let another_process_answers = due.iter().map(|address| self.introduce_at(address, own.clone()));
             let another_process_answers = join_all(another_process_answers).await;
             contacted.append(&mut due);
             for welcome in another_process_answers.into_iter().flatten() {
@@ -228,22 +235,15 @@ impl Shared {
         reason
     }
 
-    fn others(&self) -> impl Iterator<Item = Member> {
-        let own = self.own.member.id;
-        let members = self.members.list().into_iter();
-        members.filter(move |member| member.id != own)
-    }
-
     /// Introduces this node to the node at an address, and handles that node's own introduction. Returns
     /// `None` if no node answers there, or one of an earlier version.
-    async fn introduce_at(&self, address: &str, dry_run: bool) -> Option<Welcome> {
-        let introduction = Introduction { dry_run, ..self.own.clone() };
+    async fn introduce_at(&self, address: &str, introduction: Introduction) -> Option<Welcome> {
         let answer = self.dial(address, Some(introduction), INTRODUCTION_MAX);
         let Some(FormResponse::Formed { welcome, cluster, .. }) = answer.await else {
             return None;
         };
         // The first release has no introductions.
-        let member = self.others().find(|member| member.node_address == address);
+        let member = self.members.other_at(address);
         if let Some(member) = member.filter(|_| welcome.is_none() && cluster == self.own.cluster) {
             self.check_release(&member).await;
         }
@@ -272,7 +272,7 @@ impl Shared {
         self.check_release(&process.member).await;
         loop {
             let introduced = self.members.introduction_of(id);
-            let member = self.others().find(|member| member.id == id);
+            let member = self.members.get(id);
             match check_claim(introduced.as_ref(), member.as_ref(), process) {
                 Claim::Accepted => return None,
                 Claim::Outdated(now) => return Some(Objection::Outdated(now.clone())),
@@ -353,7 +353,7 @@ impl Shared {
 
     /// Members are called over existing connections.
     fn service(&self, address: &str) -> Arc<dyn Service> {
-        match self.others().find(|member| member.node_address == address) {
+        match self.members.other_at(address) {
             Some(member) => self.channel.node(member.id),
             None => self.channel.address(address),
         }

@@ -16,8 +16,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, RwLock, RwLockReadGuard};
+use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard};
 
+use sha2::{Digest as _, Sha256};
 use tracing::info;
 
 use quorate_api::wire::request::Channel;
@@ -63,6 +64,8 @@ struct Known {
     members: BTreeMap<NodeId, Member>,
     /// The last introduction of each node, if there was one.
     introduced: BTreeMap<NodeId, Introduced>,
+    /// Cleared when a member changes.
+    addresses_hash: OnceLock<u64>,
 }
 
 impl Members {
@@ -89,6 +92,7 @@ impl Members {
         let known = Known {
             introduced: introduced.map(|it| (it.member.id, it)).collect(),
             members: BTreeMap::from([(own.id, own.clone())]),
+            addresses_hash: OnceLock::new(),
         };
         let members = Members {
             own: own.id,
@@ -188,6 +192,27 @@ impl Members {
         members
     }
 
+    /// A member, unless it was removed.
+    pub fn get(&self, node: NodeId) -> Option<Member> {
+        self.read().members.get(&node).filter(|member| !member.is_removed()).cloned()
+    }
+
+    /// The first other member with this address for nodes.
+    pub fn other_at(&self, address: &str) -> Option<Member> {
+        let is_it = |member: &&Member| {
+            member.node_address == address && member.id != self.own && !member.is_removed()
+        };
+        self.read().members.values().find(is_it).cloned()
+    }
+
+    /// A hash of the node addresses in [`Members::list`].
+    pub fn addresses_hash(&self) -> u64 {
+        let known = self.read();
+        *known
+            .addresses_hash
+            .get_or_init(|| hash_addresses(known.members.values().filter(|it| !it.is_removed())))
+    }
+
     /// Includes removed members. Without them, a restart would restore removed initial nodes.
     pub fn with_removed(&self) -> Vec<Member> {
         self.read().members.values().cloned().collect()
@@ -254,8 +279,16 @@ impl Members {
         }
         self.channel.learn(member.clone());
         known.members.insert(member.id, member);
+        known.addresses_hash.take();
         true
     }
+}
+
+/// A hash of the addresses for nodes. Never 0.
+pub(super) fn hash_addresses<'a>(members: impl Iterator<Item = &'a Member>) -> u64 {
+    let hash = members
+        .fold(Sha256::new(), |hash, member| hash.chain_update(&member.node_address).chain_update("\n"));
+    u64::from_be_bytes(*hash.finalize().first_chunk().expect("the hash has 32 bytes")).max(1)
 }
 
 /// The lowest feature level of all nodes that is saved in a directory; 0 if there is none. Blocks on the disk.

@@ -111,6 +111,7 @@ mod tests {
             member: member(address),
             starts: starts.iter().copied().map(StartId).collect(),
             dry_run: false,
+            addresses_hash: 0,
         }
     }
 

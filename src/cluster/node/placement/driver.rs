@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, error};
 
 use quorate_api::error::{Error, Result};
-use quorate_base::env::tasks::TaskResult;
+use quorate_base::env::tasks::{TaskResult, offload};
 use quorate_base::telemetry::metrics;
 use quorate_base::types::placement::PlacementAnswer;
 
@@ -63,7 +63,8 @@ async fn one_round(observed: &ObservedCluster, placement: &PlacementClient) -> R
     observed.record_placement_group(term, descriptor, report);
     // A panic in planning must not end this node, and then each node that becomes leader: keys are served
     // without placement. Planning changes nothing but the observed state, which the next round corrects.
-    let changes = catch_unwind(AssertUnwindSafe(|| observed.changes(term, &state)));
+    let planner = observed.clone();
+    let changes = offload(move || catch_unwind(AssertUnwindSafe(|| planner.changes(term, &state)))).await;
     let changes = changes.map_err(|_| Error::Internal("placement planning has panicked".to_owned()))?;
     for change in changes {
         match placement.propose_here(change.command).await? {

@@ -15,20 +15,22 @@ use tracing::info;
 use quorate_base::env::clock::Clock;
 use quorate_base::telemetry::metrics;
 use quorate_base::types::limits::{KeyspaceUsage, Limits};
-use quorate_base::types::overview::Event;
+use quorate_base::types::overview::{Event, Explained, Overview};
 use quorate_base::types::report::{Report, ShardReport, ShardStep};
 use quorate_base::types::shard::ShardDescriptor;
-use quorate_base::types::{NodeId, Timestamp};
+use quorate_base::types::{NodeId, ShardId, Timestamp};
 
 use crate::placement::observed::ObservedState;
 use crate::placement::operator::{Progress, hinders_repair, progress};
 use crate::placement::overview::OverviewSource;
 use crate::placement::shortage::Shortage;
 use crate::placement::view::View;
-use crate::placement::{PlacementState, features, limits, round};
+use crate::placement::{PlacementState, features, limits, overview, plan, round};
 
 /// Events that are kept. Full: the oldest one is dropped.
 const EVENTS_MAX: usize = 200;
+/// The reports within this time get the same limits, since computing them reads all shards.
+const LIMITS_AGE_MAX: Duration = Duration::from_millis(250);
 
 /// The observed state on the node that leads the placement group. Clones share it.
 #[derive(Clone)]
@@ -40,7 +42,7 @@ struct Shared {
     clock: Clock,
     /// The origin of monotonic times.
     began: Instant,
-    /// Never held during an await.
+    /// Never held during an await or by the planner, since each report needs it.
     term_state: Mutex<TermState>,
     wake: Notify,
 }
@@ -50,6 +52,8 @@ struct TermState {
     term: u64,
     observed: ObservedState,
     events: VecDeque<Event>,
+    /// The last limits, and when they were computed.
+    limits: Option<(Limits, Duration)>,
 }
 
 impl ObservedCluster {
@@ -63,6 +67,7 @@ impl ObservedCluster {
                     term: 0,
                     observed: ObservedState::new(Duration::ZERO),
                     events: VecDeque::new(),
+                    limits: None,
                 }),
                 wake: Notify::new(),
             }),
@@ -90,7 +95,10 @@ impl ObservedCluster {
 
     /// The limits that nodes must enforce.
     pub fn limits(&self, term: u64, state: &PlacementState) -> Limits {
-        limits::limits(state, &self.term_state(term).observed)
+        let now = self.elapsed();
+        let TermState { observed, limits: last, .. } = &mut *self.term_state(term);
+        last.take_if(|(_, at)| now >= *at + LIMITS_AGE_MAX);
+        last.get_or_insert_with(|| (limits::limits(state, observed), now)).0.clone()
     }
 
     /// The sizes and limits of all keyspaces.
@@ -112,6 +120,24 @@ impl ObservedCluster {
         let shown =
             OverviewSource { state, observed: &term_state.observed, view: &view, policy: &policy, now: wall };
         show(&shown, term_state.events.iter().cloned().collect())
+    }
+
+    /// Why the replicas of a shard are where they are; `None` when placement does not know the shard. Blocks as long as a round.
+    pub(super) fn explain(&self, term: u64, state: &PlacementState, id: ShardId) -> Option<Explained> {
+        let wall = self.wall();
+        let mut term_state = self.term_state(term);
+        let policy = term_state.observed.policy(state);
+        let view = term_state.observed.current_view(state, &policy, self.elapsed(), wall);
+        drop(term_state);
+
+        let explanation = plan::explain(&view, &policy, wall, id)?;
+        let observed = &self.term_state(term).observed;
+        OverviewSource { state, observed, view: &view, policy: &policy, now: wall }.explained(explanation)
+    }
+
+    /// See [`overview::for_start`].
+    pub(super) fn for_start(&self, term: u64, state: &PlacementState, node: NodeId) -> Overview {
+        overview::for_start(state, &self.term_state(term).observed, node, self.elapsed())
     }
 
     /// Starts the next scheduling round now.
@@ -141,6 +167,7 @@ impl ObservedCluster {
         self.term_state(term).observed.record_starting(node, now);
     }
 
+    /// The changes of one round. Blocks for a while in a large cluster.
     pub(super) fn changes(&self, term: u64, state: &PlacementState) -> Vec<round::Change> {
         let (now, wall) = (self.elapsed(), self.wall());
         let mut term_state = self.term_state(term);
@@ -149,10 +176,14 @@ impl ObservedCluster {
         if !term_state.observed.is_settled(state, &policy, now) {
             return Vec::new();
         }
+        let mut changes = round::upkeep(state, &term_state.observed, &view, &policy, wall);
+        drop(term_state);
+
         let shortage = Shortage::of(&view, &policy);
         metrics::cluster_shortage(shortage.silent_nodes, shortage.groups_lacking_replicas);
         metrics::read_replicas(shortage.groups_lacking_read_replicas, shortage.read_replica_lag);
-        round::changes(state, &term_state.observed, &view, &policy, wall)
+        changes.extend(round::planned(state, &view, &policy, wall));
+        changes
     }
 
     pub(super) fn record_events(&self, term: u64, texts: Vec<String>) {
@@ -180,6 +211,7 @@ impl ObservedCluster {
             term_state.term = term;
             term_state.observed = ObservedState::new(self.elapsed());
             term_state.events.clear();
+            term_state.limits = None;
         }
         term_state
     }

@@ -20,6 +20,11 @@ impl PlacementState {
     /// The records that have changed after the change numbered `since`; 0 returns all of them. If there are
     /// too many for one message, `more` is set and `upto` says where to continue.
     pub fn changes_since(&self, since: u64) -> Changes {
+        // This replica may lag behind the one that answered the previous request.
+        if since >= self.changes {
+            return Changes { upto: since, ..Changes::default() };
+        }
+
         let members = self.members.iter().map(|known| known.change);
         let shards = self.shards.iter().map(|known| known.change);
         let keyspaces = self.keyspaces.iter().map(|known| known.change);
@@ -27,11 +32,7 @@ impl PlacementState {
             members.chain(shards).chain(keyspaces).filter(|change| *change > since).collect();
         behind.sort_unstable();
         let more = behind.len() > CHANGES_MAX;
-        let upto = match more {
-            true => behind[CHANGES_MAX - 1],
-            // This replica may lag behind the one that answered the previous request.
-            false => self.changes.max(since),
-        };
+        let upto = if more { behind[CHANGES_MAX - 1] } else { self.changes };
         Changes {
             upto,
             more,

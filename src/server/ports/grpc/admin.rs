@@ -29,6 +29,12 @@ impl Administration for AdminService {
         request: Request<v1::OverviewRequest>,
     ) -> Result<Response<v1::OverviewResponse>, Status> {
         let write = |overview: Box<_>| admin::overview_out(*overview);
+        if request.get_ref().starting_node != 0 {
+            return self
+                .endpoint
+                .serve(request, admin::starting_node_of, AdminRequest::start_overview, write)
+                .await;
+        }
         self.endpoint.serve(request, admin::overview_query_of, AdminRequest::overview, write).await
     }
 

@@ -115,7 +115,7 @@ async fn copy_own_samples(host: &Host, node: NodeId) -> bool {
 
 /// Returns whether the node has answered.
 async fn copy_from(host: &Host, node: NodeId, with_copies: bool) -> bool {
-    let query = host.history.locked().query(with_copies);
+    let query = host.history.locked().query(node, with_copies);
     let part = ask(host, node, InternalRequest::history(query)).await;
     part.map(|part| host.history.locked().add(node, *part)).is_some()
 }

@@ -186,12 +186,14 @@ class ShardReport(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., conf_epoch: _Optional[int] = ..., bounds_epoch: _Optional[int] = ..., leader: _Optional[int] = ..., term: _Optional[int] = ..., led_for_ms: _Optional[int] = ..., learners: _Optional[_Iterable[int]] = ..., lags: _Optional[_Iterable[_Union[ReplicaLag, _Mapping]]] = ..., keys: _Optional[int] = ..., bytes: _Optional[int] = ..., load_operations: _Optional[int] = ..., load_bytes: _Optional[int] = ..., sample: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class OverviewRequest(_message.Message):
-    __slots__ = ("cluster_id", "shards")
+    __slots__ = ("cluster_id", "shards", "starting_node")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
+    STARTING_NODE_FIELD_NUMBER: _ClassVar[int]
     cluster_id: bytes
     shards: bool
-    def __init__(self, cluster_id: _Optional[bytes] = ..., shards: bool = ...) -> None: ...
+    starting_node: int
+    def __init__(self, cluster_id: _Optional[bytes] = ..., shards: bool = ..., starting_node: _Optional[int] = ...) -> None: ...
 
 class NodeOverview(_message.Message):
     __slots__ = ("member", "report", "duty", "health", "silent_for_ms", "replicas", "leaders")

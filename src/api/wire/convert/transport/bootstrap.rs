@@ -37,6 +37,7 @@ fn introduction_out(introduction: Introduction) -> v1::Introduction {
         member: Some(cluster::member_out(introduction.member)),
         starts: introduction.starts.iter().map(|start| start.0).collect(),
         only_asked: introduction.dry_run,
+        addresses_hash: introduction.addresses_hash,
     }
 }
 
@@ -46,6 +47,7 @@ fn introduction_of(introduction: v1::Introduction) -> Result<Introduction> {
         member: cluster::member_of(required("member", introduction.member)?)?,
         starts: introduction.starts.into_iter().map(StartId).collect(),
         dry_run: introduction.only_asked,
+        addresses_hash: introduction.addresses_hash,
     })
 }
 

@@ -11,6 +11,7 @@ use quorate_api::wire::convert::access::decode_table;
 use quorate_api::wire::request::{
     AdminRequest, AdminResponse, InternalRequest, InternalResponse, OverviewQuery, Request, Response,
 };
+use quorate_base::env::tasks::offload;
 use quorate_base::types::access::{AccessChange, AccessOverview};
 use quorate_base::types::keyspace::Definition;
 use quorate_base::types::node::{Duty, Member};
@@ -163,12 +164,28 @@ impl PlacementClient {
     async fn explain_here(&self, shard: ShardId) -> Result<Box<Explained>> {
         let (term, state) = self.led().await?;
         if shard == ShardId::PLACEMENT {
-            // A new leader has not made its first round yet.
-            let (descriptor, report) = self.own_group()?;
-            self.shared.observed.record_placement_group(term, descriptor, report);
+            self.record_own_group(term)?;
         }
-        let explained = self.shared.observed.show(term, &state, |shown, _| shown.explain(shard));
+        let observed = self.shared.observed.clone();
+        let explained = offload(move || observed.explain(term, &state, shard)).await;
         explained.map(Box::new).ok_or_else(|| Error::NotFound { what: shard.to_string() })
+    }
+
+    /// The groups that a starting node may wait for, if this node leads the placement group.
+    async fn start_overview_here(&self, node: NodeId) -> Result<Box<Overview>> {
+        let (term, state) = self.led().await?;
+        self.record_own_group(term)?;
+        Ok(Box::new(Overview {
+            driver: self.shared.me.node,
+            ..self.shared.observed.for_start(term, &state, node)
+        }))
+    }
+
+    /// A new leader has not made its first round yet.
+    fn record_own_group(&self, term: u64) -> Result<()> {
+        let (descriptor, report) = self.own_group()?;
+        self.shared.observed.record_placement_group(term, descriptor, report);
+        Ok(())
     }
 
     /// All keyspaces, including deleted ones, if this node leads the placement group.
@@ -225,6 +242,9 @@ impl PlacementClient {
     pub(super) async fn answer(&self, request: AdminRequest) -> Result<AdminResponse> {
         match request {
             AdminRequest::Overview(query) => self.overview_here(query).await.map(AdminResponse::Overview),
+            AdminRequest::StartOverview(node) => {
+                self.start_overview_here(node).await.map(AdminResponse::StartOverview)
+            }
             AdminRequest::Explain(shard) => self.explain_here(shard).await.map(AdminResponse::Explain),
             AdminRequest::ListKeyspaces => self.keyspaces_here().await.map(AdminResponse::ListKeyspaces),
             AdminRequest::ListKeyspaceUsage => {

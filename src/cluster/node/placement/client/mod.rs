@@ -12,14 +12,13 @@ use tokio::time::{Instant, sleep};
 
 use quorate_api::error::{Advice, Error, Result};
 use quorate_api::wire::request::{
-    AdminRequest, AdminResponse, Audience, Call, Channel, InternalRequest, OverviewQuery, Request, Response,
-    TypedRequest,
+    AdminRequest, AdminResponse, Audience, Call, Channel, InternalRequest, Request, Response, TypedRequest,
 };
 use quorate_base::env::sync::Locked;
 use quorate_base::types::access::{AccessChange, AccessOverview};
 use quorate_base::types::keyspace::Definition;
 use quorate_base::types::node::Identity;
-use quorate_base::types::overview::{Arrangement, Explained, Overview};
+use quorate_base::types::overview::{Arrangement, Overview};
 use quorate_base::types::placement::ReportReply;
 use quorate_base::types::report::Report;
 use quorate_base::types::{GroupId, NodeId, ShardId};
@@ -115,14 +114,14 @@ impl PlacementClient {
         self.ask(AdminRequest::arrange(arrangement), until).await
     }
 
-    /// The overview with all shards, from placement's leader.
-    pub async fn overview(&self, until: Instant) -> Result<Box<Overview>> {
-        self.ask(AdminRequest::overview(OverviewQuery { shards: true }), until).await
-    }
-
-    /// A shard or placement's own group with the reasons for its placement, from placement's leader.
-    pub async fn explain(&self, shard: ShardId, until: Instant) -> Result<Box<Explained>> {
-        self.ask(AdminRequest::explain(shard), until).await
+    /// At least the groups that this node may have to wait for at its start, with placement's own one among the shards.
+    pub async fn start_overview(&self, until: Instant) -> Result<Box<Overview>> {
+        let mut overview = self.ask(AdminRequest::start_overview(self.shared.me.node), until).await?;
+        // A leader up to 0.7.0 sends its usual overview.
+        if overview.shards.iter().all(|group| group.shard.id != ShardId::PLACEMENT) {
+            overview.shards.push(self.ask(AdminRequest::explain(ShardId::PLACEMENT), until).await?.shard);
+        }
+        Ok(overview)
     }
 
     /// All keyspaces, including deleted ones, from placement's leader.
