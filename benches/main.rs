@@ -13,7 +13,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use parts::{
     backup, contention, full_etcd, idle, large, neighbors, nodes, read_replicas, requests, restore,
-    sustained, terabyte, watches,
+    sustained, terabyte, watches, wide,
 };
 
 type Failed = Box<dyn std::error::Error + Send + Sync>;
@@ -45,6 +45,8 @@ enum Part {
     FullEtcd(full_etcd::Args),
     /// Add nodes to three overloaded ones, each node with the same share of a processor; needs root
     Nodes(nodes::Args),
+    /// Compare the work of placement for 100 nodes and 20,000 shards with that for a tenth of them
+    Wide(wide::Args),
     /// Compare a restore into three nodes with one into more nodes; needs root
     Restore(restore::Args),
     /// Compare three voters alone and with read replicas; needs root
@@ -83,6 +85,7 @@ async fn run(part: Part) -> Result<(), Failed> {
         Part::Terabyte(args) => terabyte::run(&args, directory)?,
         Part::FullEtcd(args) => full_etcd::run(&args, directory).await?,
         Part::Nodes(args) => nodes::run(&args, directory).await?,
+        Part::Wide(args) => wide::run(&args),
         Part::Restore(args) => restore::run(&args, directory).await?,
         Part::ReadReplicas(args) => read_replicas::run(&args, directory).await?,
         Part::Idle(args) => idle::run(&args, directory).await?,

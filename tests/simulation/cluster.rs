@@ -36,7 +36,7 @@ use quorate::{raft, wal};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::fault::{Crash, Plan, Sizes};
+use super::fault::{Crash, Plan, Scenario, Sizes, lost_zone};
 use super::invariants::records;
 use super::lists::Lists;
 use super::net::{Net, Reached};
@@ -136,6 +136,9 @@ impl Cluster {
             let mut machine = Machine::new(NodeId(id), Clock::virtual_from(EPOCH_MS, *drift_ppm), Vec::new());
             if plan.read_nodes.is_some_and(|nodes| id >= nodes.first) {
                 machine.labels.insert(read_label().name, read_label().value);
+            }
+            if plan.scenario == Scenario::LostZone {
+                machine.labels.insert("zone".to_owned(), lost_zone::zone_of(machine.id).to_string());
             }
             machine
         });

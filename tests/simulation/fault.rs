@@ -1,6 +1,7 @@
 //! Plans the faults of a run from its seed. Pure.
 
 pub(crate) mod liveness;
+pub(crate) mod lost_zone;
 
 use std::fmt;
 
@@ -14,7 +15,7 @@ use super::seats::SEATS;
 /// The plan of one run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
-    /// Number of nodes, 3 to 7.
+    /// Number of nodes, usually 3 to 7.
     pub nodes: u64,
     /// Drift of each clock, in millionths.
     pub drifts_ppm: Vec<i64>,
@@ -54,6 +55,8 @@ pub enum Scenario {
     Absence(Absence),
     /// One fault lasts until the end, and the cluster must make progress all the time.
     Liveness { is_placement_paused: bool },
+    /// Many nodes with as many shards lose one of their three zones.
+    LostZone,
 }
 
 /// What the survivor of a recovery has missed.
@@ -189,6 +192,8 @@ pub const FIRST_OF_ABSENCE: u64 = 3_000_000;
 pub const FIRST_OF_SLOWNESS: u64 = 4_000_000;
 /// Seeds from this one on keep a fault until the end. Eight seeds in a row have all kinds.
 pub const FIRST_OF_LIVENESS: u64 = 5_000_000;
+/// Seeds from this one on lose a zone. Their last three digits are the number of nodes.
+pub const FIRST_OF_LOST_ZONE: u64 = 6_000_000;
 /// How long the slowness or the fault lasts.
 pub(crate) const LASTING_MS: u64 = 120_000;
 /// The last key of a plan before those of the probes.
@@ -213,6 +218,7 @@ impl Plan {
     pub fn of(seed: u64) -> Plan {
         let mut randomness = Seeded::new(seed);
         let plan = match seed % MERGES {
+            _ if seed >= FIRST_OF_LOST_ZONE => return lost_zone::plan(seed, &mut randomness),
             _ if seed >= FIRST_OF_LIVENESS => return liveness::plan(seed, &mut randomness),
             _ if seed >= FIRST_OF_SLOWNESS => return Plan::slowness(seed, &mut randomness),
             _ if seed >= FIRST_OF_ABSENCE => return Plan::absence(seed, &mut randomness),

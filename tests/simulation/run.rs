@@ -6,6 +6,7 @@ mod only_bank;
 mod recovery;
 mod absence;
 mod liveness;
+mod lost_zone;
 mod power_cut;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -208,6 +209,7 @@ impl Run {
             Scenario::Mixed => self.play(plan).await,
             Scenario::Bank => self.play_bank(plan).await,
             Scenario::Liveness { is_placement_paused } => self.play_liveness(plan, is_placement_paused).await,
+            Scenario::LostZone => self.play_lost_zone(plan).await,
             Scenario::Recovery => self.play_recovery(plan).await,
             Scenario::Absence(absence) => self.play_absence(absence).await.unwrap_or_default(),
         }
@@ -220,10 +222,7 @@ impl Run {
         if !self.wait_for("a first leader", FIRST, Run::settled).await {
             return;
         }
-        let settings = plan.settings.iter().cloned();
-        let settings = settings
-            .map(|(name, value)| Arrangement::SetSetting { name: name.to_owned(), value: Some(value) });
-        self.arrange(settings.collect());
+        self.apply_settings(plan);
         let target = self.target();
         self.slowness = Slowness::start(&target, plan);
         self.inject_during(plan, 0..plan.clients_from_ms()).await;
@@ -856,6 +855,14 @@ impl Run {
                 trace.log(format_args!("{arrangement:?}: {:?}", done.is_ok()));
             }
         });
+    }
+
+    fn apply_settings(&self, plan: &Plan) {
+        let set = |(name, value): (&str, String)| Arrangement::SetSetting {
+            name: name.to_owned(),
+            value: Some(value),
+        };
+        self.arrange(plan.settings.iter().cloned().map(set).collect());
     }
 
     /// The request of a fault is retried, so it can arrive after the one that ends it.

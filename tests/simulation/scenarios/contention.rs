@@ -61,7 +61,8 @@ fn kv(cluster: &Cluster, clock: &Clock) -> Kv {
 
 pub(crate) fn leader_of(cluster: &Cluster, key: &'static str) -> (NodeId, Replica) {
     let open = cluster.open().into_iter();
-    let mut replicas = open.map(|(node, opened)| (node, opened.registry.shard_of(&Key::from(key)).unwrap()));
+    let mut replicas =
+        open.filter_map(|(node, opened)| Some((node, opened.registry.shard_of(&Key::from(key)).ok()?)));
     replicas.find(|(_, replica)| replica.leads()).unwrap()
 }
 

@@ -15,3 +15,4 @@ mod read_replicas;
 mod steps;
 mod time_limits;
 mod unfit_leaders;
+mod wide;
