@@ -53,7 +53,6 @@ pub(crate) fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
 
     let engine = open(u64::MAX)?;
     measure("ascending load", &engine, keys, 0..keys)?;
-    fill_upper_levels(&engine, keys)?;
     measure("random overwrites", &engine, keys, random_keys(keys, args.time))?;
     drop(engine);
 
