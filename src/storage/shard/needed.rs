@@ -1,6 +1,7 @@
 //! Which older versions the readers of a node can still request. Pure.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use quorate_base::codec::layout;
 use quorate_base::codec::layout::{KeyParts, Slot};
@@ -8,15 +9,17 @@ use quorate_base::types::{KeyRange, Timestamp};
 
 use crate::engine::{EndedSpan, Engine};
 use crate::machine::MachineError;
-use crate::shard::row::Row;
-use crate::shard::slots::{Slots, UnfinishedSlots};
+use crate::shard::row::{Row, SlotRange};
+use crate::shard::slots::{InUse, Slots, UnfinishedSlots, whole};
 
 /// The floors of all replicas on a node, those that are not open too.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct NeededHistory {
     floors: BTreeMap<Slot, Vec<(KeyRange, Timestamp)>>,
     unfinished: UnfinishedSlots,
     pinned: Vec<Slot>,
+    /// The engine moves needed versions out of its files. If their slot range had been cleared meanwhile, they would stay forever.
+    _in_use: Option<InUse>,
     /// The engine should give up its files with versions that ended up to this timestamp. It then moves the needed ones
     /// elsewhere, which costs more than the writes did. So a slow reader, such as a snapshot, holds this limit back, until the
     /// files have twice the usual history.
@@ -25,7 +28,7 @@ pub struct NeededHistory {
 
 impl NeededHistory {
     /// Reads the rows of the replicas. Slow readers hold their floors back.
-    pub fn read(engine: &dyn Engine, slots: &Slots) -> Result<NeededHistory, MachineError> {
+    pub fn read(engine: &dyn Engine, slots: &Arc<Slots>) -> Result<NeededHistory, MachineError> {
         // Before the rows, since a snapshot may be installed in between.
         let mut needed = NeededHistory { unfinished: slots.unfinished(), ..NeededHistory::default() };
         let mut lowest_pinned = Timestamp::MAX;
@@ -45,6 +48,7 @@ impl NeededHistory {
                 needed.floors.entry(slot_range.slot).or_default().push((slot_range.range, pinned.min(floor)));
             }
         }
+        needed._in_use = Some(slots.hold(&needed.slot_ranges()));
         needed.pinned = slots.pinned();
         needed.forget_up_to = lowest_pinned.clamp(overdue, needed.forget_up_to);
 
@@ -53,6 +57,15 @@ impl NeededHistory {
             needed.forget_up_to = Timestamp::MAX;
         }
         Ok(needed)
+    }
+
+    /// Those of the replicas, and those that snapshots are filling.
+    fn slot_ranges(&self) -> Vec<SlotRange> {
+        let of_replicas = self.floors.iter().flat_map(|(slot, ranges)| {
+            ranges.iter().map(|(range, _)| SlotRange { range: range.clone(), slot: *slot })
+        });
+        let filling = self.unfinished.in_use.iter().filter(|slot| !self.floors.contains_key(slot));
+        of_replicas.chain(filling.copied().map(whole)).collect()
     }
 
     /// Whether a replica, a reader or a snapshot uses the slot.

@@ -52,6 +52,24 @@ fn received_versions_are_stored_as_ended_and_kept_until_the_snapshot_is_installe
 }
 
 #[test]
+fn a_replaced_slot_is_not_cleared_while_a_checkpoint_may_move_versions_into_it() {
+    let mut writer = Writer::new();
+    writer.run(10);
+    let mut target = seeded(memory());
+    let slots = Arc::clone(target.reader().slots());
+    let is_cleared = || {
+        while slots.clear().unwrap() {}
+        slots.clear_list().unwrap().is_empty()
+    };
+
+    let needed = NeededHistory::read(&**target.reader().engine(), &slots).unwrap();
+    drain(&mut *writer.machine.snapshot().unwrap(), &mut target).unwrap();
+    assert!(!is_cleared());
+    drop(needed);
+    assert!(is_cleared());
+}
+
+#[test]
 fn old_versions_are_counted_as_they_are_measured() {
     let mut machine = seeded(memory());
     let mut leader = Leader::new();
