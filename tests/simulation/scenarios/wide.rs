@@ -6,7 +6,7 @@ use quorate::client::Kv;
 use quorate::client::kv::{ReadOptions, WriteOptions};
 use quorate::types::request::Operation;
 use quorate::types::{Key, NodeId};
-use quorate::wire::request::{Call, InternalRequest};
+use quorate::wire::request::{Call, InternalRequest, RoutingRequest};
 use tokio::time::{Instant, sleep};
 
 use crate::contention::{client, leader_of, three_shards};
@@ -74,7 +74,12 @@ fn a_busy_client_soon_knows_all_shards_and_a_starting_node_gets_only_its_own() {
         for key in keys.iter().rev() {
             admin.split_shard(shard, key.clone(), None).await.unwrap();
         }
-        sleep(Duration::from_secs(3)).await;
+        let distant = cluster.net.channel(CLIENTS).node(NodeId(4));
+        let until = Instant::now() + PATIENCE;
+        while distant.ask(call(RoutingRequest::routes(0))).await.unwrap().1.len() < 103 {
+            assert!(Instant::now() < until, "placement does not pass all shards on");
+            sleep(Duration::from_millis(100)).await;
+        }
 
         let groups = async |node| {
             let placement = cluster.opened(NodeId(node)).unwrap().placement;
@@ -86,6 +91,7 @@ fn a_busy_client_soon_knows_all_shards_and_a_starting_node_gets_only_its_own() {
         let kv = Kv::new(client(&[NodeId(4)], cluster, &clock));
         for key in &keys[..20] {
             kv.get(key.clone(), ReadOptions::default()).await.unwrap();
+            // The client looks up at most one key in this time.
             sleep(Duration::from_millis(50)).await;
         }
         assert!(keys.iter().all(|key| kv.shard_range(key).is_some_and(|range| range.start == key)));
