@@ -72,7 +72,7 @@ pub fn merge(view: &View, policy: &Policy, now: Timestamp, id: ShardId) -> Resul
     check_free(view, left)?;
     check_free(view, right)?;
     check_rule(view, left, right)?;
-    check_nodes(left, right)?;
+    check_nodes(view, left, right)?;
     if let Some(silent) =
         left.descriptor.read_replicas().find(|it| view.health(it.node, policy) >= Health::Suspect)
     {
@@ -132,7 +132,7 @@ fn check_rule(view: &View, left: &ShardView, right: &ShardView) -> Result<(), St
     }
 }
 
-fn check_nodes(left: &ShardView, right: &ShardView) -> Result<(), String> {
+fn check_nodes(view: &View, left: &ShardView, right: &ShardView) -> Result<(), String> {
     let nodes = |shard: &ShardView| -> BTreeSet<NodeId> {
         shard.descriptor.replicas.iter().map(|replica| replica.node).collect()
     };
@@ -143,9 +143,12 @@ fn check_nodes(left: &ShardView, right: &ShardView) -> Result<(), String> {
     let kind = |shard: &ShardView, node: &NodeId| {
         shard.descriptor.replica_on(*node).map(|replica| replica.id.kind())
     };
-    let relocation = there.difference(&here).find_map(|from| {
-        here.difference(&there).find(|to| kind(left, to) == kind(right, from)).map(|to| (from, to))
-    });
+    let moves = there.difference(&here).flat_map(|from| here.difference(&there).map(move |to| (from, to)));
+    // A move within a zone keeps the voters in different zones.
+    let relocation = moves
+        .filter(|(from, to)| kind(left, to) == kind(right, from))
+        .min_by_key(|(from, to)| differing_labels(view, **from, **to));
+
     let (left, right) = (left.descriptor.id, right.descriptor.id);
     let not_together = format!(
         "{left} is on {} and {right} is on {}, but both must be on the same nodes",
@@ -161,6 +164,13 @@ fn check_nodes(left: &ShardView, right: &ShardView) -> Result<(), String> {
         }
         None => format!("{not_together}; see `quorate shard explain` for each of them"),
     })
+}
+
+fn differing_labels(view: &View, from: NodeId, to: NodeId) -> usize {
+    let (Some(from), Some(to)) = (view.nodes.get(&from), view.nodes.get(&to)) else {
+        return usize::MAX;
+    };
+    from.labels.iter().filter(|(name, value)| to.labels.get(*name) != Some(*value)).count()
 }
 
 fn check_size(policy: &Policy, left: &ShardView, right: &ShardView) -> Result<(), String> {
@@ -192,6 +202,7 @@ mod tests {
     use quorate_base::types::{KeyRange, ReplicaId};
 
     use super::*;
+    use crate::placement::node::NodeView;
 
     fn shard(id: u64, start: &'static str, end: &'static str, nodes: &[u64]) -> ShardView {
         let replicas =
@@ -259,6 +270,18 @@ mod tests {
         view.shards.remove(&ShardId(2));
         let not_reported = "the right neighbour of s1 has not been reported to placement yet; retry";
         assert_eq!(error_for(&view, 1), not_reported);
+    }
+
+    #[test]
+    fn the_suggested_move_stays_in_its_zone() {
+        let mut view = three_shards();
+        for (id, zone) in [(1, "a"), (2, "b"), (3, "c"), (4, "c"), (5, "b")] {
+            let labels = [("zone".to_owned(), zone.to_owned())].into();
+            view.nodes.insert(NodeId(id), NodeView { labels, ..NodeView::default() });
+        }
+
+        let error = request_merge(&view, 2).unwrap_err();
+        assert!(error.contains("--from n4 --to n3"), "{error}");
     }
 
     #[test]
