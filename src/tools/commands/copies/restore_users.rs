@@ -128,7 +128,7 @@ pub(super) async fn warn_of_open_keys(chain: &Chain, admin: &Admin, context: &Co
 pub(super) async fn warn_if_open(source: &str, admin: &Admin, context: &Context) {
     if admin.access(Some(NODE_DEADLINE)).await.is_ok_and(|access| access.table.accepts_certified) {
         context.environment.notify(format!(
-            "warning: {source} has users, but in this cluster all certificates of its CA without a user can use all keys; \
+            "warning: {source} has users or roles, but in this cluster all certificates of its CA without a user can use all keys; \
              to copy the users, add --users; to refuse these certificates, run `quorate user delete certified`"
         ));
     }

@@ -44,7 +44,8 @@ Example:
   quorate recover --lost n2,n3
   quorate recover --lost n2,n3 --plan 48151623")]
 pub struct RecoverArgs {
-    /// The names or ids of all nodes that are lost permanently. All other nodes must be running
+    /// The names or ids of all nodes that are lost permanently; a name counts before an equal id. All other nodes must be
+    /// running
     #[arg(long, value_name = "NODE", required = true, value_delimiter = ',')]
     lost: Vec<String>,
     /// Carry out the plan with this id
