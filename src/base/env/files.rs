@@ -7,14 +7,13 @@
 use std::any::Any;
 use std::fs::{FileType, Permissions};
 use std::io::{Read as _, Write as _};
-use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use rustix::fs::{Advice, Mode, fadvise};
+use rustix::fs::Mode;
 use rustix::io::Errno;
 use rustix::process::{geteuid, umask};
 use tracing::warn;
@@ -268,11 +267,16 @@ impl Files for DiskFiles {
 
 struct DiskFile(fs::File);
 
-/// The kernel reads no more than some MiB for one request.
-const READ_AHEAD_BYTES: u64 = 128 * 1024;
-
 impl File for DiskFile {
+    // The client library compiles this file also on macOS, which has no such call.
+    #[cfg(target_os = "linux")]
     fn read_ahead(&self) -> io::Result<()> {
+        use rustix::fs::{Advice, fadvise};
+        use std::num::NonZeroU64;
+
+        /// The kernel reads no more than some MiB for one request.
+        const READ_AHEAD_BYTES: u64 = 128 * 1024;
+
         for start in (0..self.len()?).step_by(READ_AHEAD_BYTES as usize) {
             fadvise(&self.0, start, NonZeroU64::new(READ_AHEAD_BYTES), Advice::WillNeed)?;
         }
