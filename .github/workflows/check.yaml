@@ -29,3 +29,16 @@ jobs:
       # --all-targets leaves out the test programs with `test = false`.
       - run: cargo clippy --locked --test '*' -- -D warnings
       - run: cargo test --locked
+
+  # Nodes run only on Linux, but applications are also written on a Mac.
+  client-on-macos:
+    runs-on: macos-15
+    timeout-minutes: 20
+    env:
+      RUSTUP_TOOLCHAIN: "1.95"
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: cargo check --locked -p quorate-client --all-features --target aarch64-apple-darwin

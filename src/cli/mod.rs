@@ -85,7 +85,7 @@ pub enum Command {
     Cert(cert::CertCommand),
     /// Run a node
     Serve(Box<serve::Args>),
-    /// Run a local cluster for development
+    /// Run a local cluster for development or for a test
     Dev(dev::Args),
     /// Create a directory that every user can write to, for container images without a shell
     #[command(hide = true, after_help = "Example:\n  quorate make-data-directory /data")]
@@ -169,7 +169,7 @@ async fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Chaos(args) => chaos::run(*args, context).await,
         Command::Cert(command) => cert::run(command, context),
         Command::Serve(args) => serve::run(*args).await,
-        Command::Dev(args) => dev::run(args).await,
+        Command::Dev(args) => dev::run(args, context).await,
         Command::MakeDataDirectory { path } => serve::make_data_directory(&path),
         Command::Completions { shell } => completions(shell, context),
         Command::ManualPages { directory } => manual_pages::write(Cli::command(), &directory),

@@ -22,6 +22,7 @@
 //! | store many pairs | [`Kv::put_many`] |
 //! | know whether a failed write was applied, and whether to retry | [`error::Error::effect`], [`error::Error::advice`] |
 //! | manage the cluster | [`Admin`] |
+//! | start a cluster in a test | the module `testing`, with the feature of that name |
 //!
 //! The examples are the programs in `src/client/examples` of the repository. They change only keys that begin with `example/`.
 //!
@@ -62,6 +63,8 @@ pub mod snapshot_time;
 pub mod snapshot;
 pub mod endpoints;
 mod connect;
+#[cfg(feature = "testing")]
+pub mod testing;
 
 pub use quorate_api::error;
 pub use quorate_base::types;

@@ -15,6 +15,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
+pub use rustix::process::Signal;
+use rustix::process::{Pid, kill_process};
+
 use quorate_api::wire::request::{AdminRequest, Call, NodeStatus, Service, StatusQuery};
 
 use crate::relay::Relay;
@@ -94,14 +97,6 @@ impl Ports {
     fn of(ports: &[u16]) -> Ports {
         Ports { client: ports[0], node: ports[1], http: ports[2], etcd: ports[3] }
     }
-}
-
-/// A signal for a process.
-#[derive(Debug, Clone, Copy)]
-enum Signal {
-    Stop,
-    Continue,
-    Terminate,
 }
 
 impl Processes {
@@ -327,17 +322,17 @@ impl Processes {
 
     /// Pauses a node with SIGSTOP. Its sockets stay open, but it does not answer.
     pub fn pause(&self, node: usize) -> io::Result<()> {
-        self.nodes[node].signal(Signal::Stop)
+        self.nodes[node].signal(Signal::STOP)
     }
 
     /// Resumes a node after [`Processes::pause`].
     pub fn resume(&self, node: usize) -> io::Result<()> {
-        self.nodes[node].signal(Signal::Continue)
+        self.nodes[node].signal(Signal::CONT)
     }
 
     /// Sends SIGTERM and waits until the node has ended. Fails after `limit`.
     pub async fn terminate(&mut self, node: usize, limit: Duration) -> io::Result<ExitStatus> {
-        self.nodes[node].signal(Signal::Terminate)?;
+        self.nodes[node].signal(Signal::TERM)?;
         self.wait_exit(node, limit).await
     }
 
@@ -532,17 +527,7 @@ impl Node {
 
     fn signal(&self, signal: Signal) -> io::Result<()> {
         let child = self.child.as_ref().ok_or_else(|| not_running(&self.name))?;
-        let name = match signal {
-            Signal::Stop => "-STOP",
-            Signal::Continue => "-CONT",
-            Signal::Terminate => "-TERM",
-        };
-        let sent = Command::new("kill").args([name, &child.id().to_string()]).status()?;
-        if !sent.success() {
-            let what = format!("kill {name} {}: {sent}", self.name);
-            return Err(io::Error::other(what));
-        }
-        Ok(())
+        send_signal(child.id(), signal)
     }
 
     fn must_run(&mut self) -> io::Result<()> {
@@ -563,6 +548,12 @@ impl Drop for Node {
         // The node may have ended already.
         let _ = self.kill();
     }
+}
+
+/// Sends a signal to a child process.
+pub fn send_signal(pid: u32, signal: Signal) -> io::Result<()> {
+    let pid = Pid::from_raw(pid.cast_signed()).expect("the id of a child is not 0");
+    Ok(kill_process(pid, signal)?)
 }
 
 fn not_running(name: &str) -> io::Error {

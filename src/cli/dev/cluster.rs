@@ -1,12 +1,10 @@
 //! Starts, restarts and stops the processes of the nodes.
 
-use std::fs::File;
-use std::path::Path;
-use std::process::{ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::process::{Child, ChildStdin, Command};
+use tokio::process::Child;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
 
@@ -14,25 +12,14 @@ use quorate_tools::commands::common::failure::Failure;
 use quorate_tools::commands::common::render::counted;
 
 use super::plan::{Plan, Port};
-use super::readiness::{all_ready, probe};
-
-/// Time limit until all nodes are ready.
-const READY_WITHIN: Duration = Duration::from_secs(60);
+use super::process::{Process, ended_early, not_ready, spawn};
+use super::readiness::{READY_WITHIN, all_ready, probe};
 
 /// Delay before a node that ended is restarted. Long enough to see that the others continue.
 const RESTART_AFTER: Duration = Duration::from_secs(3);
 
 /// Time limit for stopping all nodes. Longer than their drain timeout.
 const STOP_WITHIN: Duration = Duration::from_secs(20);
-
-/// Number of log lines in the error of a failed node.
-const LOG_LINES_SHOWN: usize = 15;
-
-/// A child process. It runs as long as its standard input is open.
-struct Process {
-    child: Child,
-    _stdin: Option<ChildStdin>,
-}
 
 struct Node {
     node_index: u16,
@@ -85,7 +72,9 @@ impl Cluster {
                 biased;
                 event = self.next() => match event {
                     Event::Stop => return Ok(()),
-                    Event::Exited(index, status) => return Err(self.exited_early(index, status)),
+                    Event::Exited(index, status) => {
+                        return Err(ended_early(&self.plan, self.nodes[index].node_index, status));
+                    }
                     Event::RestartDue(_) => {}
                 },
                 () = &mut ready => break,
@@ -127,24 +116,11 @@ impl Cluster {
         }
     }
 
-    fn exited_early(&self, index: usize, status: ExitStatus) -> Failure {
-        let node_index = self.nodes[index].node_index;
-        Failure::error(format!(
-            "{} ended before the cluster was ready ({status}); {}",
-            self.plan.name(node_index),
-            last_lines(&self.plan.log(node_index))
-        ))
-    }
-
     async fn never_ready(&self) -> Failure {
         let seconds = READY_WITHIN.as_secs();
         for node_index in self.plan.node_indexes() {
             if let Err(reason) = probe(&self.plan, node_index).await {
-                return Failure::unreachable(format!(
-                    "{} is not ready after {seconds} s: {reason}; {}",
-                    self.plan.name(node_index),
-                    last_lines(&self.plan.log(node_index))
-                ));
+                return not_ready(&self.plan, node_index, &reason);
             }
         }
         Failure::unreachable(format!("the cluster was not ready within {seconds} s"))
@@ -173,7 +149,8 @@ impl Cluster {
         let scheme = if plan.tls { "https" } else { "http" };
         match plan.api.first().map(|node_index| plan.address(*node_index, Port::Api)) {
             Some(address) => {
-                println!("  curl{} {scheme}://{address}/v1/keys/hello", plan.certificate_options())
+                println!("  curl{} {scheme}://{address}/v1/keys/hello", plan.certificate_options());
+                println!("  {scheme}://{address}/browse/ in a browser");
             }
             None => println!("  (the HTTP API is off: {} is in use)", plan.address(0, Port::Api)),
         }
@@ -246,38 +223,4 @@ fn pid(node: &Node) -> String {
         State::Running(process) => process.child.id().map_or_else(|| "?".to_owned(), |pid| pid.to_string()),
         State::Restarting { .. } => "-".to_owned(),
     }
-}
-
-fn spawn(plan: &Plan, node_index: u16) -> Result<Process, Failure> {
-    let program = std::env::current_exe()?;
-    let log = File::options().create(true).append(true).open(plan.log(node_index))?;
-    let mut command = Command::new(&program);
-    command
-        .args(plan.arguments(node_index))
-        .stdin(Stdio::piped())
-        .stdout(log.try_clone()?)
-        .stderr(log)
-        .process_group(0)
-        .kill_on_drop(true);
-    for (name, _) in std::env::vars_os() {
-        let text = name.to_string_lossy();
-        // Variables for a single node must not apply to all of them.
-        if text.starts_with("QUORATE_") && text != "QUORATE_LOG" {
-            command.env_remove(&name);
-        }
-    }
-    let mut child = command
-        .spawn()
-        .map_err(|error| Failure::from(error).with_context(format!("start {}", program.display())))?;
-    // `Child::wait` closes the standard input unless it was taken.
-    let stdin = child.stdin.take();
-    Ok(Process { child, _stdin: stdin })
-}
-
-fn last_lines(log: &Path) -> String {
-    let text = std::fs::read_to_string(log).unwrap_or_default();
-    let lines: Vec<&str> = text.lines().collect();
-    let first = lines.len().saturating_sub(LOG_LINES_SHOWN);
-    let shown = lines[first..].join("\n  ");
-    format!("last lines of {}:\n  {shown}", log.display())
 }

@@ -3,9 +3,13 @@
 //! A child stops when its standard input is closed, so it never outlives this process. Each child has its own
 //! process group: Ctrl-C reaches only this process, which then stops the children.
 
-mod cluster;
 mod plan;
 mod readiness;
+mod process;
+mod cluster;
+mod control;
+mod temporary_nodes;
+mod temporary;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,6 +18,7 @@ use self::cluster::Cluster;
 use self::plan::Plan;
 use quorate_base::env::files::{DiskFiles, Files, keep_new_files_private};
 use quorate_server::start::options::DECLARATIONS;
+use quorate_tools::commands::common::context::Context;
 use quorate_tools::commands::common::failure::Failure;
 
 /// The options of `quorate serve` whose variables have an effect here, or are also meant for other commands.
@@ -34,6 +39,10 @@ Examples:
     quorate dev --dir /tmp/play --nodes 5 --base-port 9000
 
 To start with an empty cluster, stop it and remove the directory.
+
+With --temporary, each line of standard input is a command, and gets one line as its answer:
+  kill NODE, pause NODE, resume NODE, restart NODE
+  leader KEY [KEYSPACE], kill-leader KEY [KEYSPACE]    with percent-encoding in KEY, as in a URL
 
 Exit codes: 0 stopped by Ctrl-C, 1 or 2 the cluster could not start, 3 invalid input";
 
@@ -69,11 +78,25 @@ pub struct Args {
     /// cluster]
     #[arg(long, value_name = "ENGINE", value_parser = ENGINES)]
     engine: Option<String>,
+
+    /// Run a cluster for a test, on free ports and in a new directory below TMPDIR. Prints its addresses when it is ready.
+    /// When standard input is closed, kills the nodes and removes their data
+    #[arg(long, conflicts_with_all = ["dir", "base_port"])]
+    temporary: bool,
 }
 
 /// Runs the cluster until it is stopped.
-pub async fn run(mut args: Args) -> Result<(), Failure> {
+pub async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
     keep_new_files_private();
+    for variable in ignored_variables(|name| std::env::var_os(name).is_some()) {
+        eprintln!("warning: {variable} is ignored; it is for `quorate serve`");
+    }
+    args.engine = args.engine.or_else(|| engine_of_variable(std::env::var("QUORATE_ENGINE").ok()?));
+
+    if args.temporary { temporary::run(&args, context).await } else { run_lasting(&args).await }
+}
+
+async fn run_lasting(args: &Args) -> Result<(), Failure> {
     DiskFiles.create_dir_all(&args.dir)?;
     let _lock = DiskFiles.lock(&args.dir.join("lock")).map_err(|error| match error.kind() {
         std::io::ErrorKind::WouldBlock => Failure::bad_input(format!(
@@ -82,15 +105,13 @@ pub async fn run(mut args: Args) -> Result<(), Failure> {
         )),
         _ => Failure::from(error).with_context(format!("lock {}", args.dir.display())),
     })?;
-    for variable in ignored_variables(|name| std::env::var_os(name).is_some()) {
-        eprintln!("warning: {variable} is ignored; it is for `quorate serve`");
-    }
-    args.engine = args.engine.or_else(|| engine_of_variable(std::env::var("QUORATE_ENGINE").ok()?));
-    let (mut plan, found) = Plan::resolve(&args)?;
+
+    let (mut plan, found) = Plan::resolve(args)?;
     plan.check_ports()?;
     plan.create_certificates()?;
     plan.find_optional_ports();
     plan.save()?;
+
     let mut cluster = Cluster::start(Arc::new(plan))?;
     let outcome = cluster.run_until_stopped(found).await;
     println!("stopping");

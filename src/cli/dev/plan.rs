@@ -18,6 +18,11 @@ use super::Args;
 const BASE_PORT: u16 = 7_400;
 /// The usual port of etcd.
 const ETCD_PORT: u16 = 2_379;
+pub(super) const NODES_DEFAULT: u16 = 3;
+pub(super) const PORTS_PER_NODE: usize = 5;
+/// With the defaults, a node would fill about 350 MiB of the disk at its start.
+const TEMPORARY_FLAGS: [&str; 3] =
+    ["--log-segment-bytes=8MiB", "--log-spare-segments=1", "--free-space-reserve-bytes=2MiB"];
 
 /// The layout of the cluster. Stored with its data, because the data contains the addresses of the nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +46,9 @@ pub(super) struct Plan {
     /// Not stored: without the option, a node keeps the engine of its directory.
     #[serde(skip)]
     engine: Option<String>,
+    /// Only in a temporary cluster: the addresses of each node, in the order of [`Port`]. They replace `base_port`.
+    #[serde(skip)]
+    temporary_addresses: Option<Vec<SocketAddr>>,
 }
 
 /// The name of the certificate for commands.
@@ -57,20 +65,36 @@ pub(super) enum Port {
 }
 
 impl Plan {
+    fn new(args: &Args) -> Plan {
+        Plan {
+            dir: args.dir.clone(),
+            nodes: args.nodes.unwrap_or(NODES_DEFAULT),
+            base_port: args.base_port.unwrap_or(BASE_PORT),
+            tls: args.tls,
+            etcd: Vec::new(),
+            api: Vec::new(),
+            etcd_domain: args.etcd_domain.clone(),
+            engine: args.engine.clone(),
+            temporary_addresses: None,
+        }
+    }
+
+    /// Small nodes with all APIs. `addresses` has [`PORTS_PER_NODE`] entries for each of them.
+    pub(super) fn temporary(args: &Args, dir: &Path, addresses: Vec<SocketAddr>) -> Plan {
+        let plan = Plan::new(args);
+        Plan {
+            dir: dir.to_owned(),
+            etcd: plan.node_indexes().collect(),
+            api: plan.node_indexes().collect(),
+            temporary_addresses: Some(addresses),
+            ..plan
+        }
+    }
+
     /// The stored layout or, without one, the layout in the options. Also returns whether there was one.
     pub(super) fn resolve(args: &Args) -> Result<(Plan, bool), Failure> {
         let Some(found) = Plan::load(&args.dir)? else {
-            let plan = Plan {
-                dir: args.dir.clone(),
-                nodes: args.nodes.unwrap_or(3),
-                base_port: args.base_port.unwrap_or(BASE_PORT),
-                tls: args.tls,
-                etcd: Vec::new(),
-                api: Vec::new(),
-                etcd_domain: args.etcd_domain.clone(),
-                engine: args.engine.clone(),
-            };
-            return Ok((plan, false));
+            return Ok((Plan::new(args), false));
         };
         let asked = [("--nodes", args.nodes, found.nodes), ("--base-port", args.base_port, found.base_port)];
         for (flag, asked, has) in asked {
@@ -113,6 +137,11 @@ impl Plan {
         self.tls.then(|| self.certificates().join(CLIENT))
     }
 
+    /// The directory of a node, whose certificate has all rights; `None` without TLS.
+    pub(super) fn node_tls_dir(&self, node_index: u16) -> Option<PathBuf> {
+        self.tls.then(|| self.certificates().join(self.name(node_index)))
+    }
+
     /// The options of etcdctl and curl for TLS.
     pub(super) fn certificate_options(&self) -> String {
         let options = self.client_tls_dir().map(|dir| {
@@ -152,6 +181,10 @@ impl Plan {
     }
 
     pub(super) fn address(&self, node_index: u16, port: Port) -> SocketAddr {
+        if let Some(addresses) = &self.temporary_addresses {
+            return addresses[usize::from(node_index) * PORTS_PER_NODE + port as usize];
+        }
+
         let offset = match port {
             Port::Client => 0,
             Port::Node => 1,
@@ -163,6 +196,10 @@ impl Plan {
             Port::Api => 4,
         };
         SocketAddr::from(([127, 0, 0, 1], self.base_port + node_index * 10 + offset))
+    }
+
+    pub(super) fn data(&self, node_index: u16) -> PathBuf {
+        self.dir.join(self.name(node_index))
     }
 
     pub(super) fn log(&self, node_index: u16) -> PathBuf {
@@ -203,10 +240,9 @@ impl Plan {
             .node_indexes()
             .map(|other| format!("{}={}", self.name(other), self.address(other, Port::Node)));
         let listed: Vec<String> = listed.collect();
-        let data = self.dir.join(self.name(node_index));
         let options = [
             ("--name", self.name(node_index)),
-            ("--data-dir", data.display().to_string()),
+            ("--data-dir", self.data(node_index).display().to_string()),
             ("--initial-cluster", listed.join(",")),
             ("--initial-cluster-token", "dev".into()),
             ("--listen-client", self.address(node_index, Port::Client).to_string()),
@@ -216,8 +252,7 @@ impl Plan {
             // The nodes share the machine with each other and with the developer's programs.
             ("--cache-bytes", "64MiB".into()),
         ];
-        let tls_dir = self.certificates().join(self.name(node_index)).display().to_string();
-        let tls = self.tls.then_some(("--tls-dir", tls_dir));
+        let tls = self.node_tls_dir(node_index).map(|dir| ("--tls-dir", dir.display().to_string()));
         let engine = self.engine.clone().map(|engine| ("--engine", engine));
         let mut arguments = vec!["serve".to_owned(), "--stop-on-stdin-close".to_owned()];
         for (flag, value) in options.into_iter().chain(tls).chain(engine) {
@@ -229,6 +264,9 @@ impl Plan {
         if self.etcd.contains(&node_index) {
             arguments.extend(["--listen-etcd".to_owned(), self.address(node_index, Port::Etcd).to_string()]);
             arguments.extend(["--etcd-domain".to_owned(), self.etcd_domain.clone()]);
+        }
+        if self.temporary_addresses.is_some() {
+            arguments.extend(TEMPORARY_FLAGS.map(str::to_owned));
         }
         arguments
     }
@@ -258,6 +296,7 @@ mod tests {
             base_port,
             tls: false,
             etcd_domain: "etcd.test".to_owned(),
+            temporary: false,
             engine: None,
         }
     }
@@ -287,6 +326,7 @@ mod tests {
             api: vec![1],
             etcd_domain: "etcd.test".into(),
             engine: Some("fjall".into()),
+            temporary_addresses: None,
         };
         let arguments = plan.arguments(1);
         let text = arguments.join(" ");
@@ -320,6 +360,7 @@ mod tests {
             api: Vec::new(),
             etcd_domain: String::new(),
             engine: None,
+            temporary_addresses: None,
         };
         let refused = plan.check_ports().unwrap_err();
         assert!(refused.to_string().contains("--base-port"), "{refused}");

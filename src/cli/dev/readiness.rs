@@ -12,8 +12,11 @@ use quorate_api::wire::tls::directory::ClientTls;
 
 use super::plan::{Plan, Port};
 
+/// Time limit until all nodes are ready.
+pub(super) const READY_WITHIN: Duration = Duration::from_secs(60);
+
 /// Interval between two readiness checks of a node.
-const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Time limit of one readiness check.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -292,7 +292,7 @@ pub(super) fn hash_addresses<'a>(members: impl Iterator<Item = &'a Member>) -> u
 }
 
 /// The lowest feature level of all nodes that is saved in a directory; 0 if there is none. Blocks on the disk.
-pub(super) fn saved_feature_level(files: Arc<dyn Files>, directory: &Path) -> io::Result<u32> {
+pub fn saved_feature_level(files: Arc<dyn Files>, directory: &Path) -> io::Result<u32> {
     Ok(SavedList::new(files, directory, FEATURE_LEVEL).read()?.pop().unwrap_or(0))
 }
 
