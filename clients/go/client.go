@@ -14,6 +14,7 @@ import (
 	"cmp"
 	"context"
 	"math"
+	"os"
 	"regexp"
 	"time"
 )
@@ -48,7 +49,15 @@ func newEntry(key string, value []byte, version uint64, ttlS uint32) Entry {
 
 // New checks the configuration and creates a client, which connects at its first request.
 func New(config Config) (*Client, error) {
-	config = config.withDefaults()
+	return newClient(config.withDefaults(os.Getenv))
+}
+
+// NewWithoutEnvironment is like [New], but ignores variables such as QUORATE_TLS_DIR. Use it for a second cluster.
+func NewWithoutEnvironment(config Config) (*Client, error) {
+	return newClient(config.withDefaults(func(string) string { return "" }))
+}
+
+func newClient(config Config) (*Client, error) {
 	routes, routesErr := config.routes()
 	dialer, dialerErr := newDialer(config)
 	token, tokenErr := newTokenSource(config)

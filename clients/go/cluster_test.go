@@ -122,7 +122,7 @@ func connect(t testing.TB, config Config) *Client {
 
 // connectThrough returns a client that reaches every node through one address.
 func connectThrough(t *testing.T, address string, config Config) *Client {
-	config = config.withDefaults()
+	config = config.withDefaults(os.Getenv)
 	// Only the routes of the pool learn of the nodes.
 	p := newPool(config, &dialer{}, newRoutes([]string{address}, nil), &tokenSource{})
 	db := &Client{sender: newSender(p, newRoutes([]string{address}, nil), patience, config.Logger)}

@@ -8,7 +8,6 @@ import (
 	"encoding/hex"
 	"log/slog"
 	"net"
-	"os"
 	"regexp"
 	"slices"
 	"strconv"
@@ -54,20 +53,20 @@ var (
 	tokenPattern   = regexp.MustCompile(`^qt_[!-~]+$`)
 )
 
-func (c Config) withDefaults() Config {
+func (c Config) withDefaults(getenv func(string) string) Config {
 	if len(c.Endpoints) == 0 {
-		c.Endpoints = []string{cmp.Or(os.Getenv("QUORATE_ENDPOINTS"), "127.0.0.1:7400")}
+		c.Endpoints = []string{cmp.Or(getenv("QUORATE_ENDPOINTS"), "127.0.0.1:7400")}
 	}
 	if c.TLS == nil {
-		c.TLSDir = cmp.Or(c.TLSDir, os.Getenv("QUORATE_TLS_DIR"))
+		c.TLSDir = cmp.Or(c.TLSDir, getenv("QUORATE_TLS_DIR"))
 	} else {
 		c.TLSName = cmp.Or(c.TLSName, c.TLS.ServerName)
 	}
 	if c.TokenFile == "" {
-		c.Token = cmp.Or(c.Token, os.Getenv("QUORATE_ACCESS_TOKEN"))
+		c.Token = cmp.Or(c.Token, getenv("QUORATE_ACCESS_TOKEN"))
 	}
 
-	c.TLSName = cmp.Or(c.TLSName, os.Getenv("QUORATE_TLS_NAME"))
+	c.TLSName = cmp.Or(c.TLSName, getenv("QUORATE_TLS_NAME"))
 	c.Timeout = cmp.Or(c.Timeout, 10*time.Second)
 	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
 	return c

@@ -16,6 +16,8 @@ use support::manual::{READ_REPLICAS, RECOVERY, Shell, blocks, read, root, withou
 const CLIENTS: &str = "docs/clients.md";
 /// Its examples need a cluster with the certificates that they create.
 const SECURITY: &str = "docs/security.md";
+/// Of pytest. It looks like the name of a metric.
+const FIXTURE: &str = "quorate_cluster";
 /// The id of the plan in the example of a recovery.
 const PLAN: &str = "48151623";
 
@@ -103,7 +105,8 @@ fn links_paths_and_metrics_exist() {
         for word in text.split(['`', ' ', '\n', '(', ')', '[', '{']) {
             let is_path = word.starts_with("src/") || word.starts_with("tests/");
             assert!(!is_path || root().join(word).exists(), "{page}: {word}");
-            let is_metric = word.starts_with("quorate_") && !word.contains("::");
+            let is_metric =
+                word.starts_with("quorate_") && !word.contains("::") && !word.starts_with(FIXTURE);
             let is_declared = metrics.contains(&format!("\"{word}\""))
                 || BACKUP_METRICS.contains(&word)
                 || of_standby.contains(&format!("\"{}\"", word.trim_start_matches("quorate_")));

@@ -17,7 +17,7 @@ from quorate._rules.history import read_history
 from quorate._rules.keys import Keys, conditions_of, read_mode
 from quorate._rules.many import PutMany
 from quorate._rules.scans import Scan
-from quorate._rules.settings import settings_of
+from quorate._rules.settings import Settings, settings_of
 from quorate._rules.watches import Position, Watcher, watched_range
 from quorate._shared import BaseClient, BaseLock, BaseTransaction, call_transactional, lease_of
 from quorate._transport import Transport, sender_of
@@ -57,6 +57,10 @@ def connect(
     settings = settings_of(
         os.environ, endpoints, timeout, cluster, tls_dir, token, stream, tls_name, token_file
     )
+    return _client_of(settings)
+
+
+def _client_of(settings: Settings) -> Client:
     transport = Transport(settings)
     sender = sender_of(settings, transport)
     driver = Driver(transport, sender)

@@ -1,0 +1,50 @@
+"""`quorate.testing` in a project of its own."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from quorate.testing import Cluster, ClusterError
+
+from .cluster import PATIENCE
+
+FAILING_TEST = f"""
+pytest_plugins = ["quorate.testing"]
+
+def test_it(quorate_cluster):
+    db = quorate_cluster.connect(timeout={PATIENCE})
+    db.put(b"a \\xff", "stored")
+    quorate_cluster.restart(quorate_cluster.kill_leader(b"a \\xff"))
+    quorate_cluster.kill(db.get(b"a \\xff").text)
+"""
+
+
+def run_pytest(directory, source):
+    (directory / "test_it.py").write_text(source)
+    environment = {**os.environ, "TMPDIR": str(directory), "QUORATE_TLS_DIR": "of-another-cluster"}
+    command = [sys.executable, "-m", "pytest"]
+    return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True).stdout
+
+
+def test_a_failed_test_shows_the_logs_and_leaves_no_files(tmp_path):
+    output = run_pytest(tmp_path, FAILING_TEST)
+    assert 'ClusterError: there is no node "stored"' in output
+    assert "--- end of the log of n3" in output
+    assert not list(tmp_path.glob("quorate-test-*"))
+
+
+def test_pytest_loads_the_package_only_if_a_project_asks_for_it(tmp_path):
+    assert "1 passed" in run_pytest(
+        tmp_path, "import sys\ndef test_it(): assert 'quorate' not in sys.modules"
+    )
+
+
+def test_a_failed_start_names_its_cause(monkeypatch):
+    with pytest.raises(ClusterError, match="--nodes"):
+        Cluster(nodes=10)
+
+    monkeypatch.setenv("QUORATE_BINARY", "no-such-program")
+    with pytest.raises(ClusterError, match="set QUORATE_BINARY"):
+        Cluster()
