@@ -181,6 +181,8 @@ paths:
         - { name: keys_only, in: query, schema: { type: boolean, default: false } }
         - { name: cursor, in: query, schema: { type: string },
             description: "The field `next` of the last answer. Repeat the other parameters." }
+        - { name: fresh, in: query, schema: { type: boolean, default: false },
+            description: "Reads the keys behind the cursor as they are now, and not at the moment of the last answer." }
       responses:
         "200":
           description: Some keys. Each shard is read at one moment, also over several answers.
@@ -340,7 +342,7 @@ components:
       description: The caller is not known.
       content: *error
     "403":
-      description: The caller lacks a right, is a web page, or uses a host name that the node does not allow.
+      description: The caller lacks a right, is a web page that writes or has another origin, or uses a host name that the node does not allow.
       content: *error
     "404":
       description: The key, the keyspace or the path does not exist.

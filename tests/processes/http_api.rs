@@ -134,11 +134,12 @@ async fn curl_uses_keys_and_bad_requests_change_nothing() {
         (404, "PUT keys/x?keyspace=missing", "", "v", "no keyspace missing"),
         (405, "POST keys/x", "", "v", "takes only"),
         (403, "PUT keys/x", "Origin: https://page.example", "v", "web pages"),
+        (403, "PUT keys/x", "Sec-Fetch-Site: same-origin", "v", "web pages"),
+        (403, "GET keys/k/z", "Sec-Fetch-Site: same-site", "", "web pages"),
         (403, "GET keys/k/z", "Host: page.example", "", "--allowed-hosts"),
+        (403, "GET keys/k/z", "Host: page.example\nSec-Fetch-Site: same-origin", "", "--allowed-hosts"),
     ] {
-        let error = curl
-            .json(status, line, &[header].into_iter().filter(|it| !it.is_empty()).collect::<Vec<_>>(), body)
-            .await;
+        let error = curl.json(status, line, &header.lines().collect::<Vec<_>>(), body).await;
         assert!(error["effect"] == "none" && error["error"].as_str().unwrap().contains(cause), "{error}");
     }
     assert_eq!(curl.keys("").await, ["k/b", "k/z"]);
@@ -150,6 +151,21 @@ async fn curl_uses_keys_and_bad_requests_change_nothing() {
     let mut keys = curl.keys("keyspace=hashed").await;
     keys.sort();
     assert_eq!(keys.concat(), "0123456");
+
+    check_fresh_cursor(&curl).await;
+}
+
+async fn check_fresh_cursor(curl: &Curl) {
+    for key in ["a/1", "a/2"] {
+        curl.json(200, &format!("PUT keys/{key}"), &[], "old").await;
+    }
+    let first = curl.json(200, "GET scan?prefix=a/&limit=1", &[], "").await;
+    curl.json(200, "PUT keys/a/2", &[], "new").await;
+
+    for (fresh, value) in [(false, "old"), (true, "new")] {
+        let line = format!("GET scan?prefix=a/&fresh={fresh}&cursor={}", first["next"].as_str().unwrap());
+        assert_eq!(curl.json(200, &line, &[], "").await["items"][0]["value"], value);
+    }
 }
 
 /// The write that books a seat if a scan would still return the same.

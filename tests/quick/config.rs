@@ -297,10 +297,17 @@ async fn the_http_listener_reports_health_and_stops_on_request() {
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let hosts = vec!["proxy.example".to_owned()];
-    let served =
-        tokio::spawn(http::serve(listener, None, hosts, Arc::new(checks), HostCell::default(), async {
+    let served = tokio::spawn(http::serve(
+        listener,
+        None,
+        hosts,
+        None,
+        Arc::new(checks),
+        HostCell::default(),
+        async {
             stopped.await.unwrap();
-        }));
+        },
+    ));
 
     assert_eq!(ask(address, "/livez").await, (200, "ok\n".into()));
     let failed = "[-] placement failed: the Raft task has ended\nnot ready\n";

@@ -95,6 +95,7 @@ pub(crate) fn address(listener: &TcpListener) -> Result<SocketAddr, StartError> 
 pub(crate) fn serve_http(
     (listener, tls): (TcpListener, Option<NodeTls>),
     allowed_hosts: Vec<String>,
+    api_port: Option<u16>,
     node: &HostCell,
     listeners: &mut TaskSet,
 ) {
@@ -102,7 +103,8 @@ pub(crate) fn serve_http(
     let checks = Arc::new(move || readiness::driver::checks(&checked));
     let node = node.clone();
     listeners.spawn("http", |stop| async move {
-        monitoring::serve(listener, tls, allowed_hosts, checks, node, stop.cancelled_owned()).await?;
+        monitoring::serve(listener, tls, allowed_hosts, api_port, checks, node, stop.cancelled_owned())
+            .await?;
         Ok(())
     });
 }

@@ -172,7 +172,8 @@ async fn start_parts(options: Options, machine: Machine) -> Result<Running, Star
     let node = HostCell::logging_slow_requests(options.log_slow_requests);
     let mut listeners = TaskSet::new();
     export_traces(&options, &mut listeners)?;
-    serve_http((http, tls.clone()), options.allowed_hosts.0.clone(), &node, &mut listeners);
+    let api_port = api.as_ref().map(address).transpose()?.map(|address| address.port());
+    serve_http((http, tls.clone()), options.allowed_hosts.0.clone(), api_port, &node, &mut listeners);
     let grpc = GrpcServer::new(Arc::new(node.clone()), new_request_id)
         .with_tls(tls.clone())
         .with_client_connections(options.client_connections_max)

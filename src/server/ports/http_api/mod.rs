@@ -11,18 +11,18 @@ pub mod decode_any;
 mod watch_lines;
 mod routes;
 mod connections;
+mod browse;
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::header::{
     CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, EXPECT, ORIGIN, X_CONTENT_TYPE_OPTIONS,
 };
-use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
@@ -75,7 +75,7 @@ impl GrpcServer {
             budget: self.clients_budget.clone(),
             hosts: AllowedHosts::of_port(address.ip(), self.tls.is_some(), allowed_hosts),
         };
-        let routes = Router::new().fallback(respond).with_state(Arc::new(api));
+        let routes = browse::routes().fallback(respond).with_state(Arc::new(api));
         let limit = Limit::of_clients(Port::Api, self.client_connections_max, self.client_ports);
         let sockets = Sockets::with_limit(limit);
         let accepted = incoming(listener, sockets.clone(), self.tls.clone()).boxed();
@@ -97,12 +97,14 @@ async fn respond(State(api): State<Arc<Api>>, request: Request) -> Response {
     // A value must never run as a web page, and a cache would make reads stale.
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    // Without TLS, a browser may not say that a page has sent a request. That page must not show a value as an image.
+    response.headers_mut().insert("cross-origin-resource-policy", HeaderValue::from_static("same-origin"));
     response
 }
 
 impl Api {
     async fn answer(&self, request: Request, body: &mut Body) -> Result<Response, Refusal> {
-        self.check_site(request.uri(), request.headers())?;
+        self.check_site(&request)?;
         let peer = request.extensions().get::<Peer>();
         let peer =
             peer.ok_or_else(|| Error::Internal("the connection of the request is not known".to_owned()))?;
@@ -117,17 +119,21 @@ impl Api {
     }
 
     /// Otherwise any web page could use the keys on the machine of its reader, or with the reader's certificate.
-    fn check_site(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), Refusal> {
-        let is_of_page =
-            headers.contains_key(ORIGIN) || headers.get("sec-fetch-site").is_some_and(|it| it != "none");
-        let reason = if is_of_page {
-            "web pages may not call this API"
-        } else if !self.hosts.allow(uri, headers) {
-            WRONG_HOST
-        } else {
-            return Ok(());
+    fn check_site(&self, request: &Request) -> Result<(), Refusal> {
+        let refuse = |reason| Err(Refusal::new(StatusCode::FORBIDDEN, "PERMISSION_DENIED", reason));
+        let headers = request.headers();
+        let has_origin = headers.contains_key(ORIGIN);
+
+        let is_host_allowed = match headers.get("sec-fetch-site").map(HeaderValue::as_bytes) {
+            // A program, or an address that the user has typed.
+            None | Some(b"none") if !has_origin => self.hosts.allow(request.uri(), headers),
+            // The page for keys. A website whose name leads to this node sends the same header, so the name must be known.
+            Some(b"same-origin") if !has_origin && request.method() == Method::GET => {
+                self.hosts.allow_name(request.uri(), headers)
+            }
+            _ => return refuse("web pages may not call this API, except that /browse/ may read"),
         };
-        Err(Refusal::new(StatusCode::FORBIDDEN, "PERMISSION_DENIED", reason))
+        if is_host_allowed { Ok(()) } else { refuse(WRONG_HOST) }
     }
 
     /// Reads a body. Its bytes are taken from the budget until the permit is dropped.

@@ -241,6 +241,7 @@ impl<'a> Call<'a> {
             parts.reverse();
         }
         let cursor = self.query.text("cursor")?.map(|text| Cursor::decode(&text, &parts)).transpose()?;
+        let cursor = if self.query.flag("fresh")? { cursor.map(Cursor::into_fresh) } else { cursor };
         let (mut next, mut items) = (Some(cursor.unwrap_or_default()), Vec::new());
         let (mut limit, mut limit_bytes) = (scan.limit, SCAN_BYTES_MAX);
         while let Some(cursor) = next.take_if(|_| limit > 0 && limit_bytes > 0) {

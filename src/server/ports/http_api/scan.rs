@@ -37,6 +37,13 @@ impl Cursor {
         BASE64.encode([vec![self.part], self.last.encode_to_vec()].concat())
     }
 
+    /// The same position, without the moment at which the earlier keys were read.
+    pub(super) fn into_fresh(mut self) -> Cursor {
+        self.last.resume_as_of = Default::default();
+        self.last.resume_border.clear();
+        self
+    }
+
     /// The request that continues here.
     pub(super) fn request(&self, parts: &[KeyRange], scan: v1::ScanRequest) -> v1::ScanRequest {
         let v1::ScanResponse { resume, resume_as_of: as_of, resume_key, resume_border: border, .. } =

@@ -1,4 +1,4 @@
-//! The web console at `/console/`: static files and three JSON resources. Read-only.
+//! The web console at `/console/`: static files and some JSON resources. Read-only.
 //!
 //! The content security policy forbids requests to other origins and embedding the page in others.
 
@@ -30,17 +30,24 @@ use crate::ports::monitoring::history_json::history_json;
 use crate::ports::monitoring::keyspaces_json::keyspaces_json;
 use crate::ports::monitoring::overview_json::{explanation_json, overview_json};
 
-/// The path below `/console/`, the type and the content of each file.
-const FILES: &[(&str, &str, &str)] = &[
-    ("", "text/html", include_str!("console/index.html")),
+/// The name in the folder of its page, the type and the content.
+pub(crate) type PageFile = (&'static str, &'static str, &'static str);
+
+/// The page for keys has these too.
+const SHARED_FILES: &[PageFile] = &[
     ("console.css", "text/css", include_str!("console/console.css")),
-    ("console.js", "text/javascript", include_str!("console/console.js")),
     ("elements.js", "text/javascript", include_str!("console/elements.js")),
+    ("text.js", "text/javascript", include_str!("console/text.js")),
+];
+
+const FILES: &[PageFile] = &[
+    ("", "text/html", include_str!("console/index.html")),
+    ("console.js", "text/javascript", include_str!("console/console.js")),
     ("graphs.js", "text/javascript", include_str!("console/graphs.js")),
     ("history.js", "text/javascript", include_str!("console/history.js")),
     ("keyspaces.js", "text/javascript", include_str!("console/keyspaces.js")),
+    ("link.js", "text/javascript", include_str!("console/link.js")),
     ("services.js", "text/javascript", include_str!("console/services.js")),
-    ("text.js", "text/javascript", include_str!("console/text.js")),
 ];
 
 /// Time limit for placement's answer. It leaves time to ask the other nodes within the page's own time limit.
@@ -55,17 +62,28 @@ const HEADERS: [(HeaderName, &str); 3] = [
     (CACHE_CONTROL, "no-store"),
 ];
 
-/// The routes below `/console`.
-pub fn router(node: HostCell) -> Router {
-    let files = FILES.iter().fold(Router::new(), |router, &(path, kind, content)| {
-        router.route(&format!("/console/{path}"), get(move || file(kind, content)))
-    });
-    files
-        .route("/console", get(|| async { Redirect::permanent("console/") }))
+/// The routes below `/console`. The ports are for the link to the page for keys.
+pub fn router(node: HostCell, http_port: u16, api_port: Option<u16>) -> Router {
+    let ports = move || async move { answer(Ok(json!({ "http": http_port, "api": api_port }))) };
+    page_routes("console", FILES)
+        .route("/console/ports.json", get(ports))
         .route("/console/state.json", get(async |State(node)| state(&node).await))
         .route("/console/explain.json", get(async |State(node), query| answer(explain(&node, query).await)))
         .route("/console/history.json", get(async |State(node), query| answer(history(&node, query))))
         .with_state(node)
+}
+
+/// Serves the files of a page, and the shared ones, in a folder.
+pub(crate) fn page_routes<S: Clone + Send + Sync + 'static>(
+    folder: &'static str,
+    files: &[PageFile],
+) -> Router<S> {
+    let add_slash = move || async move { Redirect::permanent(&format!("{folder}/")) };
+    let mut router = Router::new().route(&format!("/{folder}"), get(add_slash));
+    for &(name, kind, content) in files.iter().chain(SHARED_FILES) {
+        router = router.route(&format!("/{folder}/{name}"), get(move || file(kind, content)));
+    }
+    router
 }
 
 async fn file(kind: &'static str, content: &'static str) -> HttpResponse {

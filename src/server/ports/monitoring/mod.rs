@@ -74,12 +74,15 @@ pub async fn serve(
     listener: TcpListener,
     tls: Option<NodeTls>,
     allowed_hosts: Vec<String>,
+    api_port: Option<u16>,
     checks: Arc<dyn Checks>,
     node: HostCell,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> std::io::Result<()> {
-    let hosts = AllowedHosts::of_port(listener.local_addr()?.ip(), tls.is_some(), allowed_hosts);
-    let console = console::router(node.clone()).layer(from_fn_with_state(hosts, rebinding::check_site));
+    let address = listener.local_addr()?;
+    let hosts = AllowedHosts::of_port(address.ip(), tls.is_some(), allowed_hosts);
+    let console = console::router(node.clone(), address.port(), api_port)
+        .layer(from_fn_with_state(hosts, rebinding::check_site));
     let node: Arc<dyn Service> = Arc::new(node);
     let router = router(checks).merge(console).layer(from_fn_with_state(node, check_caller));
     let service = router.into_make_service_with_connect_info::<Connection>();

@@ -37,19 +37,25 @@ impl AllowedHosts {
 
     /// Whether a request with this URI and these headers may be answered.
     pub(crate) fn allow(&self, uri: &Uri, headers: &HeaderMap) -> bool {
+        // Browsers send this header only with HTTPS, so there is a proxy with a certificate of its own.
+        let is_same_site =
+            headers.get("sec-fetch-site").is_some_and(|site| site == "same-origin" || site == "none");
+        is_same_site || self.allow_name(uri, headers)
+    }
+
+    /// Like [`AllowedHosts::allow`], without the exception for a proxy.
+    pub(crate) fn allow_name(&self, uri: &Uri, headers: &HeaderMap) -> bool {
         let listed = match self {
             AllowedHosts::Any => return true,
             AllowedHosts::Listed(listed) => listed,
         };
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-        // Browsers send this header only with HTTPS, so there is a proxy with a certificate of its own.
-        let is_same_site = matches!(text("sec-fetch-site"), Some("same-origin" | "none"));
         // Browsers always send `Host`.
         let is_own_host =
             !headers.contains_key(HOST) || text("host").is_some_and(|host| is_own(host, listed));
         // A proxy can turn `Host` into `:authority`. Without a list, clients of HTTP/2 may use any name.
         let is_own_authority = listed.is_empty() || uri.host().is_none_or(|host| is_own(host, listed));
-        is_same_site || (is_own_host && is_own_authority)
+        is_own_host && is_own_authority
     }
 }
 

@@ -145,7 +145,7 @@ options! {
         /// Address and port for HTTP: /console/, /livez, /readyz and /metrics
         listen_http: SocketAddr = loopback(7402), "IP:PORT";
 
-        /// Address and port for keys over HTTP with JSON, usually with port 7404 [default: the API is off]
+        /// Address and port for keys over HTTP and the page /browse/, usually with port 7404 [default: the API is off]
         listen_api: Option<SocketAddr> = None, "IP:PORT";
 
         /// Wait without a time limit until the machine has each listen address and its port is free [default: wait up to
