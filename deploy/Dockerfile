@@ -27,6 +27,7 @@ COPY --from=build /quorate /quorate
 RUN ["/quorate", "make-data-directory", "/data"]
 RUN ["/quorate", "make-data-directory", "/backups"]
 RUN ["/quorate", "make-data-directory", "/keys"]
+RUN ["/quorate", "make-data-directory", "/tmp"]
 COPY --from=build /doc /usr/share/doc/quorate
 # Without /etc/host.conf, glibc would return only the first address that a name has in /etc/hosts.
 ENV RESOLV_MULTI=on

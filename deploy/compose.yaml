@@ -1,6 +1,6 @@
 # Three nodes on one machine, for trying Quorate and testing failures. Start them with deploy/up, or, without
-# a Rust toolchain, with `docker compose -f deploy/compose.yaml up -d`, which builds from source inside
-# Docker.
+# a Rust toolchain, with `docker compose -f deploy/compose.yaml up -d --build`, which builds from source
+# inside Docker.
 #
 # Connections are not encrypted: the nodes use a private network, and clients can connect from this machine
 # only. compose.tls.yaml adds TLS. COMPOSE_PROFILES=backup adds the service `backup`.

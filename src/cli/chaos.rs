@@ -489,7 +489,8 @@ struct Directory {
 
 impl Directory {
     fn make(seed: u64) -> Result<Directory, Failure> {
-        let name = format!("quorate-chaos-{}-{seed}", std::process::id());
+        // Not the process id: in a container it is always the same, and an earlier run may have kept its data.
+        let name = format!("quorate-chaos-{:x}-{seed}", Randomness.number());
         let path = std::env::temp_dir().join(name);
         fs::create_dir_all(&path)
             .map_err(|error| Failure::from(error).with_context(format!("create {}", path.display())))?;

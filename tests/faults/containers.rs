@@ -4,6 +4,7 @@
 //! is killed repeatedly, and compares the export with the input. One pauses the leader's container,
 //! disconnects its network and fills its volume while clients write. One starts the containers with TLS, as the
 //! manual describes it, and kills the leader's container while clients write. It also has the service `backup`.
+//! One runs the commands of the manual that need only Docker.
 
 use crate::support;
 
@@ -146,6 +147,37 @@ async fn a_cluster_with_tls_loses_no_write_when_its_leader_is_killed() {
     }
     support::stop_and_verify(writers, &containers.nodes).await;
     check_backups(&containers).await;
+}
+
+#[test]
+fn with_only_docker_the_documented_commands_use_a_cluster_and_run_chaos() {
+    if let Some(why) = cannot_run() {
+        return support::skip("compose", &why);
+    }
+    let containers = Containers::up_on(Path::new(""));
+    let directory = tempfile::tempdir().unwrap();
+    let run = |script: String| {
+        let output = containers.command("bash").args(["-ec", &script]).output().unwrap();
+        assert!(output.status.success(), "{script}: {}", output_text(&output));
+        output_text(&output)
+    };
+    let (_, section) = include_str!("../../docs/deployment.md").split_once("### Containers").unwrap();
+    let blocks = support::manual::blocks(section, "sh");
+
+    // This machine may only have docker-compose, and there is no terminal.
+    let commands =
+        blocks[0].replace("docker compose -f deploy/compose.yaml", "compose").replace(" exec ", " exec -T ");
+    let printed = run(format!(". deploy/compose.sh\n{commands}"));
+    assert!(printed.contains("hello"), "{printed}");
+    containers.down();
+
+    let chaos = blocks[1].trim().replace("quorate chaos", "quorate:test chaos");
+    run(format!(
+        "cd {}; {chaos} --duration 20s --seed 11 --faults kill,pause --rate 100",
+        directory.path().display()
+    ));
+    let report = fs::read_to_string(directory.path().join("quorate-chaos-11.html")).unwrap();
+    assert!(report.contains("verdict good"));
 }
 
 /// The service makes a backup and proves it. The backup outlasts the cluster.
