@@ -7,7 +7,6 @@ mod lines;
 #[cfg(feature = "output")]
 pub mod log;
 pub mod metrics;
-#[cfg(feature = "output")]
 pub mod process;
 pub mod processors;
 pub mod resources;

@@ -17,7 +17,7 @@ const NICE_FIELD: usize = 19;
 const START_FIELD: usize = 22;
 
 /// All process metrics. Values that the kernel does not report are left out.
-pub(super) fn render() -> String {
+pub fn render() -> String {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let (status, stat) = (read("/proc/self/status"), read("/proc/self/stat"));
     let files = fs::read_dir("/proc/self/fd").ok();
