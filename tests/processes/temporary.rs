@@ -63,7 +63,7 @@ async fn a_node_is_small_and_is_removed_with_the_input_even_if_it_is_paused() {
     let endpoints = read().await["endpoints"].as_str().unwrap().to_owned();
     run(&endpoints, "put k v").await;
     dev.stdin.as_mut().unwrap().write_all(b"stop n1\npause n1\n").await.unwrap();
-    assert!(read().await["error"].as_str().unwrap().contains("is not a command"));
+    assert!(read().await["error"].as_str().unwrap().contains("is not valid"));
     assert_eq!(read().await["node"], "n1");
     assert!(bytes_in(dir.path()) <= 32 << 20, "{} bytes", bytes_in(dir.path()));
 

@@ -26,7 +26,8 @@ pub(super) struct KeyInKeyspace {
 pub(super) fn parse(line: &[u8], nodes: u16) -> Result<Control, String> {
     let line =
         str::from_utf8(line).map_err(|_| "the line is not UTF-8; write other bytes of a key as %XX")?;
-    let words: Vec<&str> = line.trim_start_matches('\u{feff}').split_ascii_whitespace().collect();
+    // Each space counts, or a keyspace would take the place of an empty key.
+    let words: Vec<&str> = line.trim_start_matches('\u{feff}').trim_ascii().split(' ').collect();
 
     match words[..] {
         ["kill", name] => parse_node(name, nodes).map(Control::Kill),
@@ -38,7 +39,7 @@ pub(super) fn parse(line: &[u8], nodes: u16) -> Result<Control, String> {
             parse_key(key, words.get(2)).map(Control::KillLeader)
         }
         _ => Err(format!(
-            "{:?} is not a command; use kill, pause, resume or restart with a node, or leader or kill-leader with a key",
+            "{:?} is not valid; write kill, pause, resume or restart with one node, or leader or kill-leader with a key",
             words.join(" ")
         )),
     }
@@ -46,10 +47,14 @@ pub(super) fn parse(line: &[u8], nodes: u16) -> Result<Control, String> {
 
 fn parse_node(name: &str, nodes: u16) -> Result<u16, String> {
     let found = (0..nodes).find(|index| name == format!("n{}", index + 1));
-    found.ok_or_else(|| format!("there is no node {name:?}; the first is n1 and the last n{nodes}"))
+    found.ok_or_else(|| format!("there is no node {name:?}; the last one is n{nodes}"))
 }
 
 fn parse_key(key: &str, keyspace: Option<&&str>) -> Result<KeyInKeyspace, String> {
+    if key.is_empty() {
+        return Err("the key is empty".to_owned());
+    }
+
     let keyspace = keyspace.map(|name| name.parse().map_err(|reason| format!("keyspace {name:?}: {reason}")));
     Ok(KeyInKeyspace { key: percent_decode_str(key).collect(), keyspace: keyspace.transpose()? })
 }
@@ -60,7 +65,7 @@ mod tests {
 
     #[test]
     fn lines_may_have_a_byte_order_mark_a_carriage_return_and_encoded_keys() {
-        assert_eq!(parse(b"\xef\xbb\xbfpause  n3\r", 3), Ok(Control::Pause(2)));
+        assert_eq!(parse(b"\xef\xbb\xbfpause n3\r", 3), Ok(Control::Pause(2)));
 
         let key = KeyInKeyspace { key: Key::from_static(b"a +\xff"), keyspace: "orders".parse().ok() };
         assert_eq!(parse(b"kill-leader a%20+%FF orders", 3), Ok(Control::KillLeader(key)));
@@ -69,8 +74,9 @@ mod tests {
     #[test]
     fn errors_name_their_cause() {
         for (line, cause) in [
-            (&b""[..], "not a command"),
-            (b"kill n1 n2", "not a command"),
+            (&b""[..], "is not valid"),
+            (b"kill n1 n2", "is not valid"),
+            (b"leader  orders", "key is empty"),
             (b"kill n4", "no node"),
             (b"leader k UPPER", "keyspace"),
             (b"leader \xff", "not UTF-8"),

@@ -9,8 +9,9 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -54,6 +55,7 @@ class Cluster:
     def __init__(self, nodes: int = 3) -> None:
         """Starts 1 to 9 nodes, and waits until they are ready."""
         self._lock = threading.Lock()
+        self._unread_answers = 0
         with ExitStack() as stack:
             self._process = stack.enter_context(_spawn(nodes))
             # Closing the input is not enough if the test has forked a child, which has a copy of it.
@@ -70,7 +72,9 @@ class Cluster:
     def __enter__(self) -> Cluster:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error_type: object, *_: object) -> None:
+        if error_type is not None:
+            print(self.logs(), file=sys.stderr)
         self.close()
 
     def close(self) -> None:
@@ -121,7 +125,11 @@ class Cluster:
             # `_read` reports why the program has ended.
             with suppress(BrokenPipeError):
                 print(*(quote(word) for word in words), file=self._process.stdin, flush=True)
-            answer = self._read()
+            # An interrupted call leaves its answer in the pipe.
+            self._unread_answers += 1
+            while self._unread_answers:
+                answer = self._read()
+                self._unread_answers -= 1
 
         if "error" in answer:
             raise ClusterError(answer["error"])
@@ -155,9 +163,17 @@ def _spawn(nodes: int) -> subprocess.Popen[str]:
 with suppress(ImportError):
     import pytest
 
+    _CLUSTER = pytest.StashKey[Cluster]()
+
     @pytest.fixture
     def quorate_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
         """Three new nodes. If the test fails, its report has the end of their logs."""
         with Cluster() as cluster:
+            request.node.stash[_CLUSTER] = cluster
             yield cluster
-            request.node.add_report_section("teardown", "quorate", cluster.logs())
+
+    @pytest.hookimpl(hookwrapper=True)
+    def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
+        report = (yield).get_result()
+        if report.failed and _CLUSTER in item.stash:
+            report.sections.append(("Quorate nodes", item.stash[_CLUSTER].logs()))
