@@ -8,7 +8,9 @@ import { byId, setText } from './elements.js';
 import { plain } from './text.js';
 
 const PAUSE_MIN_MS = 1_000;
-const PAUSE_MAX_MS = 10_000;
+const PAUSE_MAX_MS = 5_000;
+/** After this time without an answer, the page says that it may be outdated. */
+const SLOW_MS = 3_000;
 /** Longer than the time limit of the node, whose error says more. */
 const TIMEOUT_MS = 15_000;
 /** Repeating these would only fill the audit log. */
@@ -72,6 +74,7 @@ export async function keepFresh(refresh, errorLine, signal) {
   setText(errorLine, '');
   while (!signal.aborted) {
     const began = performance.now();
+    const warning = setTimeout(() => setText(errorLine, errorLine.textContent || 'Waiting for this node.'), SLOW_MS);
     try {
       if (!document.hidden) await refresh();
       setText(errorLine, '');
@@ -79,6 +82,8 @@ export async function keepFresh(refresh, errorLine, signal) {
       if (signal.aborted) return;
       showError(error, errorLine);
       if (error instanceof Refusal && LASTING_STATUSES.includes(error.status)) return;
+    } finally {
+      clearTimeout(warning);
     }
 
     // A slow read is repeated less often, so that an open page keeps no node busy.
@@ -91,8 +96,9 @@ export async function keepFresh(refresh, errorLine, signal) {
 export function showError(error, errorLine) {
   if (!(error instanceof Refusal)) return setText(errorLine, 'This node does not respond.');
 
-  const lacksToken = error.status === 401 && !token;
-  setText(errorLine, lacksToken ? 'Enter the token of a user. This page keeps it only in memory.' : error.message);
+  const lacksToken = error.status === 401 && !token.startsWith('qt_');
+  const advice = error.status === 403 && token ? 'Enter a keyspace or prefix that this user may read. ' : '';
+  setText(errorLine, lacksToken ? 'Enter the token of a user, which begins with qt_.' : advice + error.message);
   // Without TLS there are no users, and others could read a token.
   if ([401, 403].includes(error.status) && location.protocol === 'https:') byId('login').hidden = false;
 }
