@@ -200,7 +200,7 @@ options! {
         /// other one, and needs disk space for both [default: the one that the directory has; sled for a new one]
         engine: Option<EngineKind> = None, "ENGINE";
 
-        /// Copy the storage engine at the start, to return the disk space of deleted keys. Only sled needs this
+        /// Copy the storage engine at the start, to return unused disk space. With fjall, this also compresses the data
         rewrite_engine: bool = false, "BOOL";
     }
 
