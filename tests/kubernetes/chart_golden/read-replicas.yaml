@@ -212,7 +212,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: quorate
-          image: "quorate:0.7.0"
+          image: "quorate:0.8.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -339,7 +339,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: quorate
-          image: "quorate:0.7.0"
+          image: "quorate:0.8.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -587,7 +587,7 @@ spec:
       initContainers:
         - name: wait
           args: ["status","--wait=600"]
-          image: "quorate:0.7.0"
+          image: "quorate:0.8.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -604,7 +604,7 @@ spec:
       containers:
         - name: rule
           args: ["rule","set","","--if-absent","--forbid=use=reads","--read-replicas=all:use=reads"]
-          image: "quorate:0.7.0"
+          image: "quorate:0.8.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -663,7 +663,7 @@ spec:
       containers:
         - name: decommission
           args: ["node","decommission","--if-exists","--timeout=60s","db-reads-2","db-reads-3"]
-          image: "quorate:0.7.0"
+          image: "quorate:0.8.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -722,7 +722,7 @@ spec:
       initContainers:
         - name: wait
           args: ["status","--wait=600"]
-          image: "quorate:0.7.0"
+          image: "quorate:0.8.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -738,7 +738,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: role-prometheus
           args: ["role","set","prometheus","--level=none"]
-          image: "quorate:0.7.0"
+          image: "quorate:0.8.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -754,7 +754,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: user-prometheus
           args: ["user","set","prometheus","--create","--role=prometheus","--certificate=prometheus"]
-          image: "quorate:0.7.0"
+          image: "quorate:0.8.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -771,7 +771,7 @@ spec:
       containers:
         - name: refuse-others
           args: ["user","delete","certified"]
-          image: "quorate:0.7.0"
+          image: "quorate:0.8.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:

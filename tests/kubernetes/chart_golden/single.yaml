@@ -89,7 +89,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: quorate
-          image: "quorate:0.7.0"
+          image: "quorate:0.8.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -185,7 +185,7 @@ spec:
           initContainers:
             - name: create
               args: ["backup","create","/backups"]
-              image: "quorate:0.7.0"
+              image: "quorate:0.8.0"
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               securityContext:
@@ -201,7 +201,7 @@ spec:
           containers:
             - name: prune
               args: ["backup","prune","/backups","--keep=14"]
-              image: "quorate:0.7.0"
+              image: "quorate:0.8.0"
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               securityContext:
@@ -256,7 +256,7 @@ spec:
           containers:
             - name: restore
               args: ["restore","/backups"]
-              image: "quorate:0.7.0"
+              image: "quorate:0.8.0"
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               securityContext:

@@ -18,7 +18,7 @@ from quorate.errors import (
 )
 from quorate.types import Delete, Entry, Event, History, Put, Reset, Resolved, Written
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 __all__ = [
     "Client",
