@@ -69,7 +69,7 @@ keys are relative to the keyspace, as `export --keyspace` writes them.
 Keys of etcd clients are imported as by a restore: into a cluster whose etcd API was not used yet, and
 the API answers UNAVAILABLE until the end. --without-etcd leaves them out.
 
-Each request is retried for up to --timeout (60s), and for as long as the cluster is overloaded.
+Each request is retried for up to --timeout (60s), and for four minutes while the cluster is overloaded.
 After an error, the command exits with 1, 2 or 3 and prints the command that continues the import.
 Storing a record twice is harmless.
 
