@@ -75,9 +75,9 @@ async fn the_documented_steps_recover_a_cluster() {
 #[test]
 fn the_documented_rust_examples_equal_the_tested_ones() {
     let sources = ["put_get", "transaction"].map(|name| read(&format!("src/client/examples/{name}.rs")));
-    let without_headers: Vec<&str> =
-        sources.iter().map(|source| source.split_once("\n\n").unwrap().1).collect();
-    assert_eq!(blocks(&read(CLIENTS), "rust"), without_headers);
+    let program = sources[0].split_once("\n\n").unwrap().1;
+    let transfer = &sources[1][sources[1].find("/// Moves money").unwrap()..];
+    assert_eq!(blocks(&read(CLIENTS), "rust"), [program, transfer]);
 }
 
 #[test]
