@@ -46,7 +46,21 @@ impl Disk {
     /// mode alternates with `round`.
     pub fn restore(&self, round: u64) -> io::Result<()> {
         run(Command::new("umount").arg(&self.mounted_at))?;
+        self.replace_image_in_use()?;
         self.mount(DATA_MODES[round as usize % DATA_MODES.len()])
+    }
+
+    /// A container that starts meanwhile has a copy of all mounts, which keeps the failed file system alive. Mounting the
+    /// same file would return that one, and all reads would fail.
+    fn replace_image_in_use(&self) -> io::Result<()> {
+        let devices = Command::new("losetup").arg("--associated").arg(&self.image).output()?.stdout;
+        if devices.is_empty() {
+            return Ok(());
+        }
+
+        let copy = self.image.with_extension("copy");
+        run(Command::new("cp").arg("--sparse=always").arg(&self.image).arg(&copy))?;
+        fs::rename(&copy, &self.image)
     }
 
     fn mount(&self, data_mode: &str) -> io::Result<()> {
