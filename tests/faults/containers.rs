@@ -28,8 +28,8 @@ const KILLS: usize = 10;
 /// Fewer, because only the connections differ. Each takes some seconds.
 const KILLS_WITH_TLS: usize = 3;
 /// Slow enough for the kills to happen during the import, also on a busy machine. The whole index then takes a bit over
-/// two minutes.
-const RECORDS_PER_SECOND: &str = "450";
+/// four minutes.
+const RECORDS_PER_SECOND: &str = "250";
 const IMPORT_MAX: Duration = Duration::from_secs(480);
 /// A proof that meets a killed node is repeated after 30 seconds.
 const PROOF_MAX: Duration = Duration::from_secs(180);
