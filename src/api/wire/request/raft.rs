@@ -54,6 +54,7 @@ impl Audience for (Route, RaftRequest) {
 }
 
 impl Route {
+    /// Addresses a message with this route.
     pub fn message<A>(self, message: TypedRequest<A, RaftRequest>) -> TypedRequest<A, (Route, RaftRequest)> {
         message.map(|message| (self, message))
     }
@@ -118,11 +119,12 @@ pub struct QuietHeartbeat {
     pub last: Position,
 }
 
-/// The quiet heartbeats of one node for another.
+/// The quiet heartbeats that one node sends to another in one message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QuietHeartbeats {
     pub heartbeats: Vec<QuietHeartbeat>,
-    /// The message also counts as a heartbeat for the replicas that have accepted one with this number. 0: no list.
+    /// The message also counts as a heartbeat for the replicas that have accepted a heartbeat with this list
+    /// number. 0 means that there is no list.
     pub list: u64,
 }
 
@@ -170,7 +172,7 @@ pub struct Fitness {
     pub avoids_leadership: bool,
     /// The number of running nodes that it cannot call, or that cannot call it. 0 from nodes up to 0.7.0.
     pub broken_links: u32,
-    /// Those of them for which that has lasted for some seconds.
+    /// How many of the `broken_links` have been broken for some seconds.
     pub lasting_broken_links: u32,
     /// Whether it has too little disk space for puts.
     pub refuses_puts: bool,

@@ -1,8 +1,13 @@
 //! Changes the replicas of the groups that this node leads, one change of a group at a time.
 //!
-//! `membership_step.rs` decides the steps, and `membership_worker.rs` performs them. A change continues when
-//! its caller gives up, and a repeated request waits for the same change. A leader that fails may leave a
-//! learner that was never made a voter, or a joint configuration. The next leader detects and completes that.
+//! 1. A request arrives through `MembershipChanges`, from `agent/stepper.rs` or the server's `handler.rs`.
+//! 2. `MembershipChanger` starts the change, unless the group is locked or has another running change.
+//! 3. `membership_step.rs` decides each step, and `membership_worker.rs` performs it.
+//! 4. All waiting callers get the outcome.
+//!
+//! A change continues when its caller gives up, and a repeated request waits for the same change. A leader that
+//! fails may leave a learner that was never made a voter, or a joint configuration. The next leader detects such
+//! an interrupted change and completes it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,6 +42,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const JOINT_MAX: Duration = Duration::from_secs(1);
 /// How long a group may have a learner without a running change before the leader makes it a voter.
 const LEARNER_MAX: Duration = Duration::from_secs(10);
+
 /// Requests changes of membership. Clones share the task.
 #[derive(Clone)]
 pub struct MembershipChanges {
@@ -45,11 +51,11 @@ pub struct MembershipChanges {
 }
 
 enum MembershipCommand {
-    MembershipChange { group: GroupId, change: MembershipChange, done: Done },
-    Hold { group: GroupId, held: oneshot::Sender<Result<MembershipLock>> },
+    Change { group: GroupId, change: MembershipChange, waiter: Waiter },
+    Lock { group: GroupId, reply: oneshot::Sender<Result<MembershipLock>> },
 }
 
-type Done = oneshot::Sender<Result<ShardDescriptor>>;
+type Waiter = oneshot::Sender<Result<ShardDescriptor>>;
 
 /// While this exists, this node does not change the replicas of the group.
 pub struct MembershipLock {
@@ -64,8 +70,8 @@ impl MembershipChanges {
     /// `NotLeader` with the leader, also after the leadership was transferred because the leader itself is to
     /// be removed; `Invalid` if the change is impossible; `Unavailable` while another change is running.
     pub async fn change(&self, group: GroupId, change: MembershipChange) -> Result<ShardDescriptor> {
-        let (done, outcome) = oneshot::channel();
-        self.command(MembershipCommand::MembershipChange { group, change, done })?;
+        let (waiter, outcome) = oneshot::channel();
+        self.command(MembershipCommand::Change { group, change, waiter })?;
         outcome.await.unwrap_or_else(|_| Err(stopping()))
     }
 
@@ -75,8 +81,8 @@ impl MembershipChanges {
     /// # Errors
     /// `NotLeader` with the leader; `Unavailable` while a change is running.
     pub async fn lock(&self, group: GroupId) -> Result<MembershipLock> {
-        let (held, outcome) = oneshot::channel();
-        self.command(MembershipCommand::Hold { group, held })?;
+        let (reply, outcome) = oneshot::channel();
+        self.command(MembershipCommand::Lock { group, reply })?;
         outcome.await.unwrap_or_else(|_| Err(stopping()))
     }
 
@@ -98,31 +104,42 @@ enum Interrupted {
     Learner(ReplicaId),
 }
 
-/// A running change.
+/// The work that occupies a group: a requested change, a lock, or the completion of an interrupted change.
 struct Running {
+    /// `None` for a lock, and while a joint configuration is being completed.
     change: Option<MembershipChange>,
-    waiters: Vec<Done>,
+    waiters: Vec<Waiter>,
 }
 
-/// The outcome of a change.
+/// The outcome of the work that occupied a group.
 struct Ended {
     group: GroupId,
+    /// Has no shard if `Running::change` is `None`.
     outcome: Result<Option<ShardDescriptor>>,
+}
+
+/// A successful change, kept to answer a repeated request.
+struct CompletedChange {
+    change: MembershipChange,
+    /// The shard after the change.
+    shard: ShardDescriptor,
+    ended_at: Instant,
 }
 
 /// The task that performs the changes.
 pub struct MembershipChanger {
     worker: Worker,
     commands: mpsc::Receiver<MembershipCommand>,
-    under_way: BTreeMap<GroupId, Running>,
+    running: BTreeMap<GroupId, Running>,
     work: FuturesUnordered<BoxFuture<'static, Ended>>,
     /// The last successful change of each group, if it is recent.
-    done: BTreeMap<GroupId, (MembershipChange, ShardDescriptor, Instant)>,
+    completed: BTreeMap<GroupId, CompletedChange>,
+    /// What an interrupted change has left in each group, and when this node first saw it.
     interrupted: BTreeMap<GroupId, (Interrupted, Instant)>,
 }
 
 impl MembershipChanger {
-    /// The handle and the task.
+    /// Creates the handle and the task.
     pub fn new(
         registry: Arc<Registry>,
         placement: PlacementClient,
@@ -130,12 +147,13 @@ impl MembershipChanger {
     ) -> (MembershipChanges, MembershipChanger) {
         let (commands, waiting) = mpsc::channel(CHANGES_MAX);
         let candidates = Arc::new(Candidates::default());
+
         let changer = MembershipChanger {
             worker: Worker { registry, placement, channel, candidates: Arc::clone(&candidates) },
             commands: waiting,
-            under_way: BTreeMap::new(),
+            running: BTreeMap::new(),
             work: FuturesUnordered::new(),
-            done: BTreeMap::new(),
+            completed: BTreeMap::new(),
             interrupted: BTreeMap::new(),
         };
         (MembershipChanges { commands, candidates }, changer)
@@ -158,151 +176,173 @@ impl MembershipChanger {
 
     fn begin(&mut self, command: MembershipCommand) {
         match command {
-            MembershipCommand::MembershipChange { group, change, done } => {
-                self.begin_change(group, change, done)
-            }
-            MembershipCommand::Hold { group, held } => {
+            MembershipCommand::Change { group, change, waiter } => self.begin_change(group, change, waiter),
+            MembershipCommand::Lock { group, reply } => {
                 // If the caller has given up, the lock is dropped at once.
-                let _ = held.send(self.lock(group));
+                let _ = reply.send(self.lock(group));
             }
         }
     }
 
-    fn begin_change(&mut self, group: GroupId, asked: MembershipChange, done: Done) {
-        if let Some(running) = self.under_way.get_mut(&group) {
-            if running.change == Some(asked) {
-                running.waiters.push(done);
+    fn begin_change(&mut self, group: GroupId, change: MembershipChange, waiter: Waiter) {
+        if let Some(running) = self.running.get_mut(&group) {
+            if running.change == Some(change) {
+                running.waiters.push(waiter);
             } else {
-                answer(done, Err(busy(group)));
+                answer(waiter, Err(busy(group)));
             }
             return;
         }
-        let (led, current) = match self.worker.led(group) {
+
+        let (led_group, current) = match self.worker.led_group(group) {
             Ok(led) => led,
-            Err(error) => return answer(done, Err(error)),
+            Err(error) => return answer(waiter, Err(error)),
         };
-        match self.done.get(&group) {
-            Some((change, shard, _)) if *change == asked && *shard == current => {
-                answer(done, Ok(shard.clone()));
-            }
-            Some(_) | None if self.under_way.len() >= CHANGES_MAX => {
-                answer(done, Err(overloaded()));
-            }
-            Some(_) | None => self.start_or_refuse(led, asked, done),
+
+        // A repeated request gets the earlier outcome, unless the shard has changed since.
+        if let Some(completed) = self.completed.get(&group)
+            && completed.change == change
+            && completed.shard == current
+        {
+            return answer(waiter, Ok(completed.shard.clone()));
         }
+        if self.running.len() >= CHANGES_MAX {
+            return answer(waiter, Err(overloaded()));
+        }
+
+        self.start_or_refuse(led_group, change, waiter);
     }
 
     fn lock(&mut self, group: GroupId) -> Result<MembershipLock> {
-        if self.under_way.contains_key(&group) {
+        if self.running.contains_key(&group) {
             return Err(busy(group));
         }
-        self.worker.led(group)?;
+        self.worker.led_group(group)?;
+
+        // The lock occupies the group like a change, and ends when the caller drops it.
         let (released, dropped) = oneshot::channel::<()>();
         let work = async move {
-            // Returns when the lock is dropped.
             let _ = dropped.await;
-            let outcome = Ok(None);
-            Ended { group, outcome }
+            Ended { group, outcome: Ok(None) }
         };
-        self.run_alone(group, None, Vec::new(), work.boxed());
+        self.run_exclusively(group, None, Vec::new(), work.boxed());
         Ok(MembershipLock { _released: released })
     }
 
     /// A change that is refused at once never counts as running. Otherwise repeated requests could prevent
     /// the detection of an interrupted change.
-    fn start_or_refuse(&mut self, group: Group, change: MembershipChange, done: Done) {
+    fn start_or_refuse(&mut self, group: Group, change: MembershipChange, waiter: Waiter) {
         match next_step(&group.membership(), group.replica(), change) {
-            Ok(_) => self.start(group, change, vec![done]),
-            Err(refusal) => answer(done, Err(refused(group.id(), refusal))),
+            Ok(_) => self.start(group, change, vec![waiter]),
+            Err(refusal) => answer(waiter, Err(refused(group.id(), refusal))),
         }
     }
 
-    fn start(&mut self, group: Group, change: MembershipChange, waiters: Vec<Done>) {
-        let (id, worker) = (group.id(), self.worker.clone());
+    fn start(&mut self, group: Group, change: MembershipChange, waiters: Vec<Waiter>) {
+        let id = group.id();
+        let worker = self.worker.clone();
         info!(group = %id, %change, "membership change started");
+
         let work = async move {
             let outcome = worker.change(&group, change).await;
             Ended { group: id, outcome: outcome.map(Some) }
         };
-        self.run_alone(id, Some(change), waiters, work.boxed());
+        self.run_exclusively(id, Some(change), waiters, work.boxed());
     }
 
-    fn run_alone(
+    /// Occupies the group until `work` has ended.
+    fn run_exclusively(
         &mut self,
         group: GroupId,
         change: Option<MembershipChange>,
-        waiters: Vec<Done>,
+        waiters: Vec<Waiter>,
         work: BoxFuture<'static, Ended>,
     ) {
         self.interrupted.remove(&group);
-        self.under_way.insert(group, Running { change, waiters });
+        self.running.insert(group, Running { change, waiters });
         self.work.push(work);
     }
 
     fn end(&mut self, Ended { group, outcome }: Ended) {
-        let running = self.under_way.remove(&group);
+        let running = self.running.remove(&group);
         let running = running.expect("it was inserted when the change started");
+
         let change = running.change.map(display);
         match &outcome {
             Ok(None) => {}
             Ok(Some(_)) => info!(%group, change, "membership change done"),
             Err(error) => warn!(%group, change, %error, "membership change failed"),
         }
+
         if let (Ok(Some(shard)), Some(change)) = (&outcome, running.change) {
-            self.done.insert(group, (change, shard.clone(), Instant::now()));
+            let completed = CompletedChange { change, shard: shard.clone(), ended_at: Instant::now() };
+            self.completed.insert(group, completed);
         }
+
         for waiter in running.waiters {
-            let shard = outcome.clone().and_then(|shard| {
-                shard.ok_or_else(|| Error::Internal("a membership change returned no shard".to_string()))
-            });
+            let shard = match outcome.clone() {
+                Ok(Some(shard)) => Ok(shard),
+                Ok(None) => Err(Error::Internal("a membership change returned no shard".to_string())),
+                Err(error) => Err(error),
+            };
             answer(waiter, shard);
         }
     }
 
-    /// Completes changes that earlier leaders have left.
+    /// Forgets old outcomes, and completes the changes that earlier leaders have left unfinished.
     fn check_groups(&mut self) {
-        self.done.retain(|_, (_, _, ended)| is_recent(Some(*ended)));
+        self.completed.retain(|_, completed| is_recent(Some(completed.ended_at)));
+
         for group in self.worker.registry.groups() {
-            match interrupted(&group).filter(|_| !self.under_way.contains_key(&group.id())) {
-                Some(found) => self.finish_interrupted(group, found),
-                None => drop(self.interrupted.remove(&group.id())),
+            if let Some(found) = find_interrupted(&group)
+                && !self.running.contains_key(&group.id())
+            {
+                self.maybe_finish_interrupted(group, found);
+            } else {
+                self.interrupted.remove(&group.id());
             }
         }
     }
 
-    fn finish_interrupted(&mut self, group: Group, found: Interrupted) {
+    /// Completes an interrupted change once the group has stayed in the same state for long enough.
+    fn maybe_finish_interrupted(&mut self, group: Group, found: Interrupted) {
+        let id = group.id();
         let now = Instant::now();
-        let known = self.interrupted.entry(group.id()).or_insert((found, now));
-        if known.0 != found {
-            *known = (found, now);
+        let (known, since) = self.interrupted.entry(id).or_insert((found, now));
+        if *known != found {
+            *known = found;
+            *since = now;
         }
-        let age = known.1.elapsed();
+        let age = since.elapsed();
+
         // A joint configuration is completed even if many changes are running.
-        if found != Interrupted::Joint && self.under_way.len() >= CHANGES_MAX {
+        if found != Interrupted::Joint && self.running.len() >= CHANGES_MAX {
             return;
         }
-        match (found, group.id()) {
-            (Interrupted::Joint, id) if age >= JOINT_MAX => {
+
+        match found {
+            Interrupted::Joint if age >= JOINT_MAX => {
                 info!(group = %id, "completing an interrupted change of voters");
                 let work = async move {
                     let outcome = group.finish_change().await.map(|()| None);
                     Ended { group: id, outcome }
                 };
-                self.run_alone(id, None, Vec::new(), work.boxed());
+                self.run_exclusively(id, None, Vec::new(), work.boxed());
             }
-            (Interrupted::Learner(replica), _) if age >= LEARNER_MAX => {
+            Interrupted::Learner(replica) if age >= LEARNER_MAX => {
                 self.start(group, MembershipChange::Promote { replica }, Vec::new());
             }
-            _ => {}
+            Interrupted::Joint | Interrupted::Learner(_) => {}
         }
     }
 }
 
-fn interrupted(group: &Group) -> Option<Interrupted> {
+fn find_interrupted(group: &Group) -> Option<Interrupted> {
     // A group does not sleep while its replicas change.
     if group.is_asleep() || group.leading().is_err() {
         return None;
     }
+
     if group.is_joint() {
         return Some(Interrupted::Joint);
     }
@@ -310,9 +350,9 @@ fn interrupted(group: &Group) -> Option<Interrupted> {
     Some(Interrupted::Learner(learner.id))
 }
 
-fn answer(done: Done, outcome: Result<ShardDescriptor>) {
+fn answer(waiter: Waiter, outcome: Result<ShardDescriptor>) {
     // The caller may have given up.
-    let _ = done.send(outcome);
+    let _ = waiter.send(outcome);
 }
 
 fn busy(group: GroupId) -> Error {

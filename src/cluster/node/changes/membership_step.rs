@@ -1,4 +1,4 @@
-//! Decides the next step of a change of a group's replicas. Pure: `membership.rs` performs it.
+//! Decides the next step of a change of a group's replicas. Pure: `membership_worker.rs` performs it.
 //!
 //! The membership alone shows how far a change has come, so any leader can continue it after a crash at any
 //! step: a replica already added as a learner is used and not created twice.
@@ -93,10 +93,10 @@ pub fn next_step(
     leader: ReplicaId,
     change: MembershipChange,
 ) -> Result<NextStep, ChangeRefusal> {
-    let voters = match membership.voters.as_slice() {
-        [voters] => voters,
-        _ => return Err(ChangeRefusal::Joint),
+    let [voters] = membership.voters.as_slice() else {
+        return Err(ChangeRefusal::Joint);
     };
+
     match change {
         MembershipChange::Add { node } => add(membership, voters, node),
         MembershipChange::AddReadReplica { node } => add_read_replica(membership, node),
@@ -114,23 +114,27 @@ fn add(
     node: NodeId,
 ) -> Result<NextStep, ChangeRefusal> {
     let replicas = membership.replicas();
-    let here = replicas.iter().find(|replica| replica.node == node);
-    if let Some(here) = here {
-        return match voters.contains(&here.id) || here.id.is_read_replica() {
-            true => Err(ChangeRefusal::HasReplica { replica: here.id }),
-            false => Ok(promote(voters, here.id)),
-        };
+    if let Some(existing) = replicas.iter().find(|replica| replica.node == node) {
+        if voters.contains(&existing.id) || existing.id.is_read_replica() {
+            return Err(ChangeRefusal::HasReplica { replica: existing.id });
+        }
+        // An earlier attempt has already added this learner.
+        return Ok(promote(voters, existing.id));
     }
-    match replicas.iter().find(|replica| !voters.contains(&replica.id) && !replica.id.is_read_replica()) {
-        Some(other) => Err(ChangeRefusal::Unfinished { learner: other.id, node: other.node }),
-        None => Ok(NextStep::Create { node, kind: ReplicaKind::Voter }),
+
+    let learner =
+        replicas.iter().find(|replica| !voters.contains(&replica.id) && !replica.id.is_read_replica());
+    if let Some(learner) = learner {
+        return Err(ChangeRefusal::Unfinished { learner: learner.id, node: learner.node });
     }
+
+    Ok(NextStep::Create { node, kind: ReplicaKind::Voter })
 }
 
 fn add_read_replica(membership: &Membership, node: NodeId) -> Result<NextStep, ChangeRefusal> {
     match membership.replicas().into_iter().find(|replica| replica.node == node) {
-        Some(here) if here.id.is_read_replica() => Ok(NextStep::Done),
-        Some(here) => Err(ChangeRefusal::HasReplica { replica: here.id }),
+        Some(existing) if existing.id.is_read_replica() => Ok(NextStep::Done),
+        Some(existing) => Err(ChangeRefusal::HasReplica { replica: existing.id }),
         None => Ok(NextStep::Create { node, kind: ReplicaKind::ReadReplica }),
     }
 }
@@ -139,6 +143,7 @@ fn promote(voters: &BTreeSet<ReplicaId>, replica: ReplicaId) -> NextStep {
     if voters.contains(&replica) {
         return NextStep::Done;
     }
+
     let mut voters = voters.clone();
     voters.insert(replica);
     NextStep::Promote { learner: replica, voters }
@@ -156,15 +161,16 @@ fn remove(
     if !voters.contains(&replica) {
         return Ok(NextStep::RemoveLearner(replica));
     }
-    let mut others = voters.clone();
-    others.remove(&replica);
-    if others.is_empty() {
+
+    let mut remaining = voters.clone();
+    remaining.remove(&replica);
+    if remaining.is_empty() {
         return Err(ChangeRefusal::LastVoter { replica });
     }
-    match replica == leader {
-        true => Ok(NextStep::TransferLeader(others)),
-        false => Ok(NextStep::SetVoters(others)),
+    if replica == leader {
+        return Ok(NextStep::TransferLeader(remaining));
     }
+    Ok(NextStep::SetVoters(remaining))
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
 //! Performs the steps of a membership change, and checks that the group keeps a majority meanwhile.
+//! `membership.rs` starts the change, and `membership_step.rs` decides each step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -26,9 +27,9 @@ use crate::raft::{Group, Leadership, ObservedMembership};
 /// How long a completed change is remembered. Meanwhile a repeated request gets its outcome, and the added
 /// replica counts as a possible member.
 const REMEMBERED: Duration = Duration::from_secs(10);
-/// How long a new replica may take to catch up, besides the time for its bytes at the lowest rate that an administrator
-/// can set. After that it is removed.
+/// A new replica is removed unless it catches up within `CATCH_UP_MAX + shard bytes / BYTES_PER_SECOND_MIN`.
 const CATCH_UP_MAX: Duration = Duration::from_secs(600);
+/// The lowest copy rate that an administrator can set.
 const BYTES_PER_SECOND_MIN: u64 = 1024 * 1024;
 /// How long a new replica may be silent while it catches up. Limited, since the change blocks all others of
 /// the shard.
@@ -40,9 +41,9 @@ const LAG_MAX: u64 = 100;
 const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
 /// The pause between two checks for an answer. Much shorter than a heartbeat.
 const ANSWER_PAUSE: Duration = Duration::from_millis(10);
-/// How long a node may take to create a new replica: another one there may still have its keys.
+/// How long a node may take to create a new replica: another replica there may still have the shard's keys.
 const CREATE_MAX: Duration = Duration::from_secs(10);
-/// The pause between two attempts to create it.
+/// The pause between two attempts to create a replica.
 const CREATE_PAUSE: Duration = Duration::from_millis(100);
 /// How long one call to another node may take.
 const CALL_MAX: Duration = Duration::from_secs(2);
@@ -63,7 +64,7 @@ impl Candidates {
     }
 
     /// Counts the replica as a candidate until the guard is dropped, and for [`REMEMBERED`] after that.
-    fn expect(self: &Arc<Self>, replica: ReplicaId) -> CandidateGuard {
+    fn register(self: &Arc<Self>, replica: ReplicaId) -> CandidateGuard {
         let mut known = self.ended.locked();
         known.retain(|_, ended| is_recent(*ended));
         known.insert(replica, None);
@@ -71,6 +72,7 @@ impl Candidates {
     }
 }
 
+/// Whether a change is still running (`None`), or ended less than `REMEMBERED` ago.
 pub(super) fn is_recent(ended: Option<Instant>) -> bool {
     ended.is_none_or(|ended| ended.elapsed() < REMEMBERED)
 }
@@ -99,40 +101,49 @@ pub(super) struct Worker {
 
 impl Worker {
     /// A group that this node leads, and its shard.
-    pub(super) fn led(&self, id: GroupId) -> Result<(Group, ShardDescriptor)> {
+    pub(super) fn led_group(&self, id: GroupId) -> Result<(Group, ShardDescriptor)> {
         let group = self.registry.group(id)?;
         group.leading()?;
         Ok((group, self.registry.descriptor(id)?))
     }
 
-    pub(super) async fn change(&self, group: &Group, asked: MembershipChange) -> Result<ShardDescriptor> {
-        let mut leaving = None;
-        let mut expected = None;
-        let mut change = asked;
+    /// Performs one step after the other until the change is complete, and returns the resulting shard.
+    pub(super) async fn change(
+        &self,
+        group: &Group,
+        mut change: MembershipChange,
+    ) -> Result<ShardDescriptor> {
+        let mut removed_from = None;
+        let mut candidate_guard = None;
+
         loop {
             // Read the membership before the barrier, so that the barrier covers this membership and this
             // term.
             let observed = group.observed_membership()?;
-            self.check_alone(group).await?;
+            self.check_not_merging(group).await?;
+
+            // Remember the node to notify: after the removal, the membership no longer names it.
             let membership = &observed.membership;
             if let MembershipChange::Remove { replica } = change {
-                leaving = membership.nodes.get(&replica).copied().or(leaving);
+                removed_from = membership.nodes.get(&replica).copied().or(removed_from);
             }
+
             let step = next_step(membership, group.replica(), change);
             match step.map_err(|refusal| refused(group.id(), refusal))? {
                 NextStep::Done => break,
                 NextStep::Create { node, kind } => {
                     let added = ReplicaId::new(self.placement.take_ids(1).await?, kind);
-                    expected = Some(self.candidates.expect(added));
+                    candidate_guard = Some(self.candidates.register(added));
                     self.add(group, &observed, shard::Replica { id: added, node }).await?;
                     if added.is_read_replica() && !is_injected("read-replica-votes") {
                         break;
                     }
+                    // Continue as `Promote`: `Add` is refused once the node has a voter.
                     change = MembershipChange::Promote { replica: added };
                 }
                 NextStep::Promote { learner, voters } => {
                     let bytes = self.registry.copy_bytes_of(group.id());
-                    catch_up((group, bytes), &observed, learner, &voters).await?;
+                    catch_up(group, bytes, &observed, learner, &voters).await?;
                     group.set_voters(&observed, voters).await?;
                     change = MembershipChange::Promote { replica: learner };
                 }
@@ -143,13 +154,15 @@ impl Worker {
                 NextStep::RemoveLearner(learner) => group.remove_learner(&observed, learner).await?,
                 NextStep::TransferLeader(voters) => {
                     check_majority_remains(group, &voters).await?;
-                    return Err(transfer_leader(group).await?);
+                    let not_leader = transfer_leader(group).await?;
+                    return Err(not_leader);
                 }
             }
         }
-        drop(expected);
+        drop(candidate_guard);
+
         let shard = self.registry.descriptor(group.id())?;
-        if let (MembershipChange::Remove { replica }, Some(node)) = (change, leaving) {
+        if let (MembershipChange::Remove { replica }, Some(node)) = (change, removed_from) {
             self.notify_removed(shard.id, replica, node).await;
         }
         Ok(shard)
@@ -157,28 +170,32 @@ impl Worker {
 
     /// A merge relies on the replicas that the shards had when it began. The barrier shows a merge that has
     /// begun, and none can begin while this change is running.
-    async fn check_alone(&self, group: &Group) -> Result<()> {
+    async fn check_not_merging(&self, group: &Group) -> Result<()> {
         let GroupId::Shard(shard) = group.id() else {
             return Ok(());
         };
+
         let position = group.read_position().await?;
         group.wait_applied(position).await?;
+
         let row = self.registry.shard(shard)?.reader().row();
-        match row.merge.role == MergeRole::Idle {
-            true => Ok(()),
-            false => Err(merge_in_progress(group)),
+        if row.merge.role != MergeRole::Idle {
+            return Err(merge_in_progress(group));
         }
+        Ok(())
     }
 
     /// Creates a replica on its node and adds it as a learner. The id must be new: a replica that an earlier
     /// attempt created may have been removed.
     async fn add(&self, leader: &Group, observed: &ObservedMembership, added: shard::Replica) -> Result<()> {
         let create = CreateReplica { descriptor: self.registry.descriptor(leader.id())?, replica: added.id };
-        let made = timeout(CREATE_MAX, self.create(added.node, create)).await;
-        made.unwrap_or_else(|_| {
+        let created = timeout(CREATE_MAX, self.create(added.node, create)).await;
+        let Ok(outcome) = created else {
             let reason = "another replica on that node still has keys of the shard";
-            Err(Error::unavailable(added.node, reason))
-        })?;
+            return Err(Error::unavailable(added.node, reason));
+        };
+        outcome?;
+
         leader.add_learner(observed, added).await
     }
 
@@ -195,7 +212,8 @@ impl Worker {
         }
     }
 
-    /// Notifies a removed replica, which may not have received its removal. Without this it asks by itself.
+    /// Notifies a removed replica, which may not have received its removal. A failure is harmless: the
+    /// replica then asks by itself.
     async fn notify_removed(&self, shard: ShardId, replica: ReplicaId, node: NodeId) {
         let name = ReplicaName { shard, replica };
         if let Err(error) = self.ask(node, InternalRequest::replica_left(name)).await {
@@ -214,10 +232,11 @@ impl Worker {
 /// count, from voters that have all of the leader's present entries: a voter that has just failed answered a
 /// moment ago, and one with a full disk answers without accepting entries.
 async fn check_majority_remains(group: &Group, voters: &BTreeSet<ReplicaId>) -> Result<()> {
-    let lagging = missing(group, voters, ANSWERED_WITHIN).await?;
+    let lagging = wait_for_majority(group, voters, ANSWERED_WITHIN).await?;
     if lagging.is_empty() {
         return Ok(());
     }
+
     let lagging: Vec<String> = lagging.iter().map(ToString::to_string).collect();
     let lagging = lagging.join(", ");
     let reason = format!(
@@ -228,15 +247,21 @@ async fn check_majority_remains(group: &Group, voters: &BTreeSet<ReplicaId>) -> 
 }
 
 /// Returns an empty list as soon as a majority of the voters has answered and has all of the leader's present
-/// entries. After `patience`, returns the voters that have not.
-async fn missing(group: &Group, voters: &BTreeSet<ReplicaId>, patience: Duration) -> Result<Vec<ReplicaId>> {
-    let (began, last) = (Instant::now(), group.view().last_index);
+/// entries. After `time_limit`, returns the voters that have not.
+async fn wait_for_majority(
+    group: &Group,
+    voters: &BTreeSet<ReplicaId>,
+    time_limit: Duration,
+) -> Result<Vec<ReplicaId>> {
+    let began = Instant::now();
+    let last_index = group.view().last_index;
+
     loop {
-        let lagging = group.unavailable_among(voters, last, began.elapsed())?;
+        let lagging = group.unavailable_among(voters, last_index, began.elapsed())?;
         if is_majority(voters.len() - lagging.len(), voters.len()) {
             return Ok(Vec::new());
         }
-        if began.elapsed() >= patience {
+        if began.elapsed() >= time_limit {
             return Ok(lagging.into_iter().collect());
         }
         sleep(ANSWER_PAUSE).await;
@@ -251,18 +276,20 @@ fn is_majority(part: usize, voters: usize) -> bool {
 /// voters must also have a majority that accepts entries, or the change could neither be committed nor
 /// reverted. Removes a learner that fails to catch up.
 async fn catch_up(
-    (group, shard_bytes): (&Group, u64),
+    group: &Group,
+    shard_bytes: u64,
     observed: &ObservedMembership,
     learner: ReplicaId,
     voters: &BTreeSet<ReplicaId>,
 ) -> Result<()> {
     let caught_up = group.caught_up(learner, LAG_MAX, ANSWERED_WITHIN);
     let time_limit = CATCH_UP_MAX + Duration::from_secs(shard_bytes / BYTES_PER_SECOND_MIN);
-    let why = tokio::select! {
+
+    let failure = tokio::select! {
         caught_up = timeout(time_limit, caught_up) => match caught_up {
             Ok(caught_up) => {
                 caught_up?;
-                let lagging = missing(group, voters, NO_ANSWER_MAX).await?;
+                let lagging = wait_for_majority(group, voters, NO_ANSWER_MAX).await?;
                 if lagging.is_empty() {
                     return Ok(());
                 }
@@ -278,8 +305,9 @@ async fn catch_up(
         () = group.unresponsive(learner, NO_ANSWER_MAX) => "did not answer",
         () = group.refusal_for_space(learner) => "has too little disk space",
     };
+
     group.remove_learner(observed, learner).await?;
-    let reason = format!("the new replica {learner} {why} and was removed again");
+    let reason = format!("the new replica {learner} {failure} and was removed again");
     Err(Error::unavailable(group.id(), reason))
 }
 
@@ -287,11 +315,13 @@ async fn catch_up(
 /// that leader.
 async fn transfer_leader(group: &Group) -> Result<Error> {
     group.transfer_leader(None).await?;
+
     let mut leadership = group.leadership();
-    let follows = |now: &Leadership| matches!(now, Leadership::Following { leader: Some(_) });
-    let _ = timeout(TRANSFER_MAX, leadership.wait_for(follows)).await;
+    let has_new_leader = |state: &Leadership| matches!(state, Leadership::Following { leader: Some(_) });
+    let _ = timeout(TRANSFER_MAX, leadership.wait_for(has_new_leader)).await;
+
     match group.leading() {
-        Err(next @ Error::NotLeader { leader: Some(_), .. }) => Ok(next),
+        Err(not_leader @ Error::NotLeader { leader: Some(_), .. }) => Ok(not_leader),
         Ok(_) | Err(_) => Err(Error::unavailable(
             group.id(),
             "its leader is to be removed, and no other replica has become leader yet",
@@ -299,6 +329,7 @@ async fn transfer_leader(group: &Group) -> Result<Error> {
     }
 }
 
+/// The error for a refusal: `Unavailable` if a retry may succeed, otherwise `Invalid`.
 pub(super) fn refused(group: GroupId, refusal: ChangeRefusal) -> Error {
     match refusal {
         ChangeRefusal::Joint | ChangeRefusal::Unfinished { .. } | ChangeRefusal::Removed { .. } => {

@@ -1,4 +1,8 @@
-//! Splits a shard at a key: allocates ids for the new shard and proposes the split.
+//! Splits a shard at a key. `agent/stepper.rs` or the server's `host.rs` requests the split.
+//!
+//! 1. The leader checks the key, and measures the left half unless the caller knows its size.
+//! 2. Placement allocates ids for the new shard and its replicas.
+//! 3. The leader proposes the split. Every replica then applies it: see `shard/split.rs` in `storage`.
 
 use quorate_api::error::{Error, Result};
 use quorate_base::env::tasks::offload;
@@ -10,24 +14,38 @@ use crate::node::placement::client::PlacementClient;
 use crate::node::replicas::replica::{Replica, merge_in_progress};
 
 /// Splits the shard of a replica that is the leader, and returns both halves. Fails if the shard has changed
-/// since it was read here. `left` is the size below `at`, if it is known. Not cancel-safe: a dropped call may have taken effect.
+/// since it was read here. `left_size` is the size below `at`, if it is known.
+///
+/// Not cancel-safe: a dropped call may have taken effect.
 pub async fn split(
     replica: &Replica,
     placement: &PlacementClient,
     at: Key,
-    left: Option<Size>,
+    left_size: Option<Size>,
 ) -> Result<(ShardDescriptor, ShardDescriptor)> {
     let group = replica.group();
     group.leading()?;
     let planned = replica.reader().descriptor();
-    check(&planned, &at)?;
-    let (reader, key) = (replica.reader().clone(), at.clone());
-    let left = offload(move || left.map_or_else(|| reader.size_below(&key), Ok)).await;
-    let left = left.map_err(|error| Error::Internal(format!("measure {}: {error}", group.id())))?;
-    // The ids of a failed split stay unused.
-    let first = placement.take_ids(1 + planned.replicas.len() as u64).await?;
-    let split =
-        Split { at: at.clone(), child: ShardId(first), left, replicas: children(&planned, first + 1) };
+    check_split_key(&planned, &at)?;
+
+    let reader = replica.reader().clone();
+    let key = at.clone();
+    let measure = move || match left_size {
+        Some(size) => Ok(size),
+        None => reader.size_below(&key),
+    };
+    let measured = offload(measure).await;
+    let left_size = measured.map_err(|error| Error::Internal(format!("measure {}: {error}", group.id())))?;
+
+    // One id for the new shard, then one for each of its replicas. The ids of a failed split stay unused.
+    let first_id = placement.take_ids(1 + planned.replicas.len() as u64).await?;
+    let split = Split {
+        at: at.clone(),
+        child: ShardId(first_id),
+        left: left_size,
+        replicas: child_replicas(&planned, first_id + 1),
+    };
+
     match replica.split(planned.epoch, split).await? {
         SplitOutcome::Done { left, right } => Ok((left, right)),
         SplitOutcome::Stale { current } => {
@@ -40,29 +58,25 @@ pub async fn split(
     }
 }
 
-/// Checks that the key leaves both halves a range.
-fn check(planned: &ShardDescriptor, at: &Key) -> Result<()> {
+/// Checks that both halves get a range that is not empty, and that no etcd keyspace is divided.
+fn check_split_key(planned: &ShardDescriptor, at: &Key) -> Result<()> {
     if keyspace::is_inside_whole(at) {
         let reason = "a keyspace of the etcd API stays in one shard; choose a key outside of it";
         return Err(Error::invalid("at", reason));
     }
-    match planned.range.contains(at) && planned.range.start != *at {
-        true => Ok(()),
-        false => Err(Error::invalid(
-            "at",
-            format!(
-                "{:?} is not a valid split point of {}, whose range is {}",
-                at.escape_ascii().to_string(),
-                planned.id,
-                planned.range
-            ),
-        )),
+
+    if !planned.range.contains(at) || planned.range.start == *at {
+        let key = at.escape_ascii().to_string();
+        let reason =
+            format!("{key:?} is not a valid split point of {}, whose range is {}", planned.id, planned.range);
+        return Err(Error::invalid("at", reason));
     }
+    Ok(())
 }
 
-/// One replica of the new shard on each node of the parent, and of the same kind.
-fn children(planned: &ShardDescriptor, first: u64) -> Vec<shard::Replica> {
-    let replicas = planned.replicas.iter().zip(first..);
+/// The replicas of the new shard: one for each replica of the parent, on the same node and of the same kind.
+fn child_replicas(planned: &ShardDescriptor, first_id: u64) -> Vec<shard::Replica> {
+    let replicas = planned.replicas.iter().zip(first_id..);
     replicas
         .map(|(parent, number)| shard::Replica { id: ReplicaId::new(number, parent.id.kind()), ..*parent })
         .collect()

@@ -21,9 +21,9 @@ use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::keys::standby;
 
-/// Between the sample of this node and the questions for those of the others, whose clocks may be behind.
+/// The pause between taking this node's sample and asking the other nodes for theirs: their clocks may be behind.
 const COPY_DELAY: Duration = Duration::from_secs(1);
-/// Time limit for an answer. A round waits for up to four in a row, and must end before the next sample.
+/// Time limit for an answer. A round waits for up to four answers in a row, and must end before the next sample.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
 /// Keeps the history until the node stops. `engine` is the name of its storage engine.
@@ -34,46 +34,59 @@ pub(crate) async fn run(node: HostCell, engine: &'static str, stop: Cancellation
         let mut end_ms = host.clock.wall_ms() / SAMPLE_MS * SAMPLE_MS;
         let facts_only = HistoryPart { facts: facts(host, engine), ..HistoryPart::default() };
         host.history.locked().add(host.identity.node, facts_only);
+
         loop {
             copy_samples(host, end_ms).await;
             read_standby(host).await;
-            end_ms = next_end(host, end_ms).await;
+
+            end_ms = wait_for_sample_end(host, end_ms).await;
             let measured = measure(host, engine, end_ms, &mut totals);
             host.history.locked().add(host.identity.node, measured);
+
             host.conditions.failed().maybe_renew();
             host.deletions.log_paused();
             sleep(COPY_DELAY).await;
         }
     };
+
     stop.run_until_cancelled(rounds).await;
     Ok(())
 }
 
-/// Waits for the end of a sample other than the last one, and returns it.
-async fn next_end(host: &Host, last_ms: u64) -> u64 {
+/// Waits until the latest multiple of `SAMPLE_MS` on the wall clock differs from `last_end_ms`, and returns that
+/// multiple. It is the end of the next sample.
+async fn wait_for_sample_end(host: &Host, last_end_ms: u64) -> u64 {
     loop {
         let now_ms = host.clock.wall_ms();
         let passed_ms = now_ms % SAMPLE_MS;
-        if now_ms - passed_ms != last_ms {
-            return now_ms - passed_ms;
+        let end_ms = now_ms - passed_ms;
+        if end_ms != last_end_ms {
+            return end_ms;
         }
         sleep(Duration::from_millis(SAMPLE_MS - passed_ms)).await;
     }
 }
 
-/// `totals` keeps the counters of the shards from one sample to the next.
+/// Takes this node's sample. `totals` keeps the counters of the shards from one sample to the next.
 fn measure(host: &Host, engine: &str, end_ms: u64, totals: &mut BTreeMap<ShardId, Load>) -> HistoryPart {
     let replicas = host.registry.shards().into_iter();
-    let replicas: BTreeMap<ShardId, Replica> = replicas.map(|it| (it.group().id().as_shard(), it)).collect();
-    replicas.values().for_each(|replica| replica.load_counter().maybe_renew());
-    let now = replicas.iter().map(|(shard, replica)| (*shard, replica.load_counter().totals()));
-    let before = std::mem::replace(totals, now.collect());
-    let led =
+    let replicas: BTreeMap<ShardId, Replica> =
+        replicas.map(|replica| (replica.group().id().as_shard(), replica)).collect();
+    for replica in replicas.values() {
+        replica.load_counter().maybe_renew();
+    }
+
+    // A shard's load is the rate at which its counters have grown since the previous sample.
+    let current_totals = replicas.iter().map(|(shard, replica)| (*shard, replica.load_counter().totals()));
+    let previous_totals = std::mem::replace(totals, current_totals.collect());
+    let led_totals =
         totals.iter().map(|(shard, total)| (*shard, *total)).filter(|(shard, _)| replicas[shard].leads());
-    let loads = busiest(led, &before, host.members.list().len());
+    let loads = busiest(led_totals, &previous_totals, host.members.list().len());
+
     let starts = loads.iter().map(|(shard, _)| (*shard, replicas[shard].reader().descriptor().range.start));
     let shard_starts = starts.collect();
     let newest_shard = replicas.keys().max().copied().unwrap_or_default();
+
     let sample = Sample { node: host.identity.node, end_ms, traffic: traffic::take(), loads, newest_shard };
     HistoryPart { facts: facts(host, engine), samples: vec![sample], shard_starts }
 }
@@ -90,16 +103,23 @@ fn facts(host: &Host, engine: &str) -> NodeFacts {
     }
 }
 
-/// Asks all nodes for their own samples. Then asks one of them, in turn, for its copies: those of a lost node, or all
-/// after a restart. If all were asked for copies, each sample would arrive many times.
+/// Asks all other nodes for their own samples. Then asks one node, in rotation, for its copies of other nodes'
+/// samples. The copies supply the samples of a lost node, or all samples after a restart of this node. If every node
+/// were asked for copies, each sample would arrive many times.
 async fn copy_samples(host: &Host, end_ms: u64) {
     let others = host.members.list().into_iter().map(|member| member.id);
     let others = others.filter(|node| *node != host.identity.node);
-    let asked = join_all(others.map(async |node| copy_own_samples(host, node).await.then_some(node))).await;
-    let answering: Vec<NodeId> = asked.into_iter().flatten().collect();
-    if let Some(index) = ((end_ms / SAMPLE_MS) as usize).checked_rem(answering.len()) {
-        copy_from(host, answering[index], true).await;
+    let calls = others.map(async |node| {
+        let has_answered = copy_own_samples(host, node).await;
+        if has_answered { Some(node) } else { None }
+    });
+    let answering: Vec<NodeId> = join_all(calls).await.into_iter().flatten().collect();
+
+    if !answering.is_empty() {
+        let round = (end_ms / SAMPLE_MS) as usize;
+        copy_from(host, answering[round % answering.len()], true).await;
     }
+
     host.history.locked().complete(end_ms);
 }
 
@@ -108,6 +128,7 @@ async fn copy_own_samples(host: &Host, node: NodeId) -> bool {
     if copy_from(host, node, false).await {
         return true;
     }
+
     let status = ask(host, node, AdminRequest::status(StatusQuery::default())).await;
     host.history.locked().add_silence(node, status.map(|status| status.version));
     false
@@ -116,8 +137,12 @@ async fn copy_own_samples(host: &Host, node: NodeId) -> bool {
 /// Returns whether the node has answered.
 async fn copy_from(host: &Host, node: NodeId, with_copies: bool) -> bool {
     let query = host.history.locked().query(node, with_copies);
-    let part = ask(host, node, InternalRequest::history(query)).await;
-    part.map(|part| host.history.locked().add(node, *part)).is_some()
+    let Some(part) = ask(host, node, InternalRequest::history(query)).await else {
+        return false;
+    };
+
+    host.history.locked().add(node, *part);
+    true
 }
 
 /// Errors are not logged: placement reports silent nodes, and the console shows whose samples are missing.
@@ -126,7 +151,7 @@ async fn ask<A, Q: Audience>(host: &Host, node: NodeId, request: TypedRequest<A,
     timeout(ANSWER_MAX, host.channel.node(node).ask(call)).await.ok()?.ok()
 }
 
-/// After an error, the earlier progress stays.
+/// Records the progress of a standby cluster in the history. After an error, the earlier progress stays.
 async fn read_standby(host: &Host) {
     let reading = standby::progress(host, Instant::now() + ANSWER_MAX);
     if let Ok(Ok(progress)) = timeout(ANSWER_MAX, reading).await {

@@ -1,4 +1,4 @@
-//! Sends merge requests to other nodes, and handles those to this node itself.
+//! Sends merge requests to other nodes, and answers a request to this node directly, through `answers.rs`.
 
 use std::collections::BTreeSet;
 use std::future::ready;
@@ -28,11 +28,12 @@ impl Merges {
         shard: ShardId,
         request: TypedRequest<A, MergeRequest>,
     ) -> Result<A> {
-        let here = self.registry.shard(shard)?;
-        let first = here.group().leader(self.me);
-        let descriptor = here.reader().descriptor();
-        let others = descriptor.replicas.iter().map(|replica| replica.node);
-        let nodes = first.into_iter().chain(others).collect();
+        let local_replica = self.registry.shard(shard)?;
+        let known_leader = local_replica.group().leader(self.me);
+        let descriptor = local_replica.reader().descriptor();
+        let replica_nodes = descriptor.replicas.iter().map(|replica| replica.node);
+        let nodes = known_leader.into_iter().chain(replica_nodes).collect();
+
         self.ask_in_turn(nodes, request).await
     }
 
@@ -54,19 +55,25 @@ impl Merges {
             }
         };
         let asked: FuturesUnordered<_> = nodes.into_iter().map(until_answered).collect();
+
         let mut answers = pin!(asked.filter_map(ready));
         let answered = timeout(CALL_MAX, answers.next()).await;
-        let no_answer =
-            || Error::unavailable("the other shard", "no answering node has the result of the merge");
-        answered.ok().flatten().ok_or_else(no_answer)
+        match answered {
+            Ok(Some(reply)) => Ok(reply),
+            Ok(None) | Err(_) => {
+                Err(Error::unavailable("the other shard", "no answering node has the result of the merge"))
+            }
+        }
     }
 
     /// Asks one node after the other, including the leaders that they report.
     async fn ask_in_turn<A>(&self, nodes: Vec<NodeId>, request: TypedRequest<A, MergeRequest>) -> Result<A> {
-        let mut refusal = Error::unavailable("its leader", "no node with a replica is known");
+        let mut last_error = Error::unavailable("its leader", "no node with a replica is known");
         let mut asked = BTreeSet::new();
-        let mut next: Vec<NodeId> = nodes.into_iter().rev().collect();
-        while let Some(node) = next.pop() {
+        // A stack, so that a reported leader is asked next.
+        let mut to_ask: Vec<NodeId> = nodes.into_iter().rev().collect();
+
+        while let Some(node) = to_ask.pop() {
             if !asked.insert(node) {
                 continue;
             }
@@ -74,22 +81,25 @@ impl Merges {
                 Ok(reply) => return Ok(reply),
                 Err(error) => {
                     if let Error::NotLeader { leader: Some(leader), .. } = &error {
-                        next.push(*leader);
+                        to_ask.push(*leader);
                     }
-                    refusal = error;
+                    last_error = error;
                 }
             }
         }
-        Err(refusal)
+        Err(last_error)
     }
 
+    /// Sends a request to one node, which may be this node.
     pub(super) async fn ask<A>(&self, node: NodeId, request: TypedRequest<A, MergeRequest>) -> Result<A> {
-        let (request, answer_of) = request.split();
+        let (request, extract_answer) = request.split();
         if node == self.me {
-            return answer_of(Box::pin(self.answer(request)).await?);
+            // Boxed because the call is recursive: `answer` may send requests itself.
+            return extract_answer(Box::pin(self.answer(request)).await?);
         }
+
         let request = InternalRequest::merge(request);
         let call = Call { request, deadline: CALL_MAX, forwarded: true, cluster: None };
-        answer_of(self.channel.node(node).ask(call).await?)
+        extract_answer(self.channel.node(node).ask(call).await?)
     }
 }

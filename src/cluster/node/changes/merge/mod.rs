@@ -1,14 +1,21 @@
 //! Merges two adjacent shards. `shard/merge.rs` has the rules; here the leaders of both shards coordinate.
 //!
-//! The leader of the left shard drives the merge. It checks both shards, prepares the left one, requests that
-//! the leader of the right one freezes it and reports when every replica has reached the freeze, and then
-//! absorbs it. If that takes longer than [`FREEZE_MAX`], it cancels the merge even if a request is in flight:
-//! the first of the two entries in the left shard's log counts. Then it unfreezes the right shard.
+//! The leader of the left shard drives the merge, at the request of `agent/stepper.rs`. It sends its requests
+//! through `calls.rs`, and the nodes answer them in `answers.rs`.
+//!
+//! 1. The driver checks both shards and their replicas.
+//! 2. The driver prepares the left shard.
+//! 3. The leader of the right shard freezes that shard, and answers when every replica has reached the freeze.
+//! 4. The left shard absorbs the right one.
+//!
+//! If steps 3 and 4 fail or take longer than [`FREEZE_MAX`], the driver cancels the merge, even if a request is in
+//! flight. The left shard's log may then have both `Absorb` and `Cancel`, and the first of them counts. If the
+//! merge was cancelled, the driver unfreezes the right shard.
 //!
 //! **The next leader resolves an interrupted merge.** A leader of the left shard cancels any merge that it
 //! does not drive itself. A leader of the right shard that has been frozen for some time asks for the result,
 //! and unfreezes the shard when the merge was cancelled. Both search for such shards continually, so the
-//! driver may fail at any step, and messages may be lost.
+//! driver may fail at any step, and messages may be lost. See `recovery.rs`.
 //!
 //! While a merge begins, the leader does not change the shard's replicas ([`MembershipChanges::lock`]). After
 //! that the shard's row shows the merge, and no leader starts a change.
@@ -107,30 +114,33 @@ impl Merges {
     /// reason if the merge is impossible now or was cancelled. The shards are unchanged then.
     pub async fn merge(&self, plan: MergePlan) -> Result<ShardDescriptor> {
         let left = self.registry.shard(plan.left)?;
-        let _driving = self.drive(plan.left, left.group())?;
+        let _driving = self.start_driving(plan.left, left.group())?;
         let right = self.check_merge(&left, plan).await?;
         let attempt = self.prepare(&left, plan, right.clone()).await?;
-        let until = Instant::now() + FREEZE_MAX;
+
+        let deadline = Instant::now() + FREEZE_MAX;
         let absorbing = self.freeze_and_absorb(&left, attempt, &right);
-        let why = match timeout_at(until, absorbing).await {
+        let reason = match timeout_at(deadline, absorbing).await {
             Ok(Ok(merged)) => return Ok(merged),
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("{} was not frozen in time", right.id),
         };
+
+        // `Absorb` may have been committed despite the error or timeout.
         match self.end_merge(&left, attempt, right.id).await? {
             MergeResult::Absorbed => Ok(left.reader().descriptor()),
             MergeResult::Cancelled | MergeResult::Open | MergeResult::Unknown => {
-                Err(Error::unavailable(left.group().id(), why))
+                Err(Error::unavailable(left.group().id(), reason))
             }
         }
     }
 
-    fn drive(&self, left: ShardId, group: &Group) -> Result<DriveGuard> {
+    fn start_driving(&self, left: ShardId, group: &Group) -> Result<DriveGuard> {
         let mut driven = self.driven.locked();
-        match driven.insert(left) {
-            false => Err(merge_in_progress(group)),
-            true => Ok(DriveGuard { driven: Arc::clone(&self.driven), left }),
+        if !driven.insert(left) {
+            return Err(merge_in_progress(group));
         }
+        Ok(DriveGuard { driven: Arc::clone(&self.driven), left })
     }
 
     fn is_driven(&self, left: ShardId) -> bool {
@@ -144,27 +154,34 @@ impl Merges {
         barrier(group).await?;
         check_epoch(left, plan.left_epoch)?;
         let right = self.registry.shard(plan.right)?;
-        let planned = check_epoch(&right, plan.right_epoch)?;
+        let right_descriptor = check_epoch(&right, plan.right_epoch)?;
         check_replicas_keep_up(group)?;
-        let descriptor = left.reader().descriptor();
-        let asked = descriptor.replicas.iter().map(|replica| async {
+
+        let left_descriptor = left.reader().descriptor();
+        let calls = left_descriptor.replicas.iter().map(|replica| async {
             match self.ask(replica.node, MergeRequest::check_replicas(plan.left, plan.right)).await? {
                 MergeReadiness::Ready => Ok(()),
                 MergeReadiness::NotReady(reason) => Err(Error::unavailable(replica.node, reason)),
             }
         });
-        join_all(asked).await.into_iter().collect::<Result<Vec<()>>>()?;
-        Ok(planned)
+        for readiness in join_all(calls).await {
+            readiness?;
+        }
+
+        Ok(right_descriptor)
     }
 
+    /// Reserves the left shard for the merge. The returned attempt identifies the merge in all further steps.
     async fn prepare(&self, left: &Replica, plan: MergePlan, right: ShardDescriptor) -> Result<MergeAttempt> {
-        let removable_absorbed = self.removable_absorbed(&left.reader().row()).await;
+        let removable = self.removable_absorbed(&left.reader().row()).await;
+
         let group = left.group();
-        let held = self.changes.lock(group.id()).await?;
+        let membership_lock = self.changes.lock(group.id()).await?;
         barrier(group).await?;
-        let prepare = MergeStep::Prepare(Prepare { right, removable: removable_absorbed });
+        let prepare = MergeStep::Prepare(Prepare { right, removable });
         let outcome = left.merge(plan.left_epoch, prepare).await;
-        drop(held);
+        drop(membership_lock);
+
         match outcome? {
             MergeOutcome::Prepared { attempt } => {
                 info!(left = %plan.left, right = %plan.right, "merge prepared");
@@ -181,15 +198,16 @@ impl Merges {
         right: &ShardDescriptor,
     ) -> Result<ShardDescriptor> {
         let freeze = MergeRequest::freeze(right.id, attempt, right.epoch);
-        let still = self.ask_leader(right.id, freeze).await?;
+        let frozen = self.ask_leader(right.id, freeze).await?;
+
         let absorb = MergeStep::Absorb(Absorb {
             attempt,
-            right: still.right,
-            frozen: still.position,
-            above: still.above,
+            right: frozen.right,
+            frozen: frozen.position,
+            above: frozen.above,
         });
-        let planned = left.reader().row().descriptor.epoch;
-        match left.merge(planned, absorb).await? {
+        let epoch = left.reader().row().descriptor.epoch;
+        match left.merge(epoch, absorb).await? {
             MergeOutcome::Absorbed { left } => Ok(left),
             other => Err(refused(left.group(), other)),
         }
@@ -198,12 +216,14 @@ impl Merges {
     /// Ends a merge of a shard that this node leads, unless it has already ended. Unfreezes the right shard
     /// unless it was absorbed.
     async fn end_merge(&self, left: &Replica, attempt: MergeAttempt, right: ShardId) -> Result<MergeResult> {
-        let planned = left.reader().row().descriptor.epoch;
-        left.merge(planned, MergeStep::Cancel(attempt)).await?;
+        let epoch = left.reader().row().descriptor.epoch;
+        left.merge(epoch, MergeStep::Cancel(attempt)).await?;
         barrier(left.group()).await?;
+
         let row = left.reader().row();
         let merge_result = merge::attempt_result(&row, &attempt, right);
         info!(left = %attempt.left, %right, ?merge_result, "merge ended");
+
         if merge_result == MergeResult::Cancelled {
             let settled = row.applied.position.unwrap_or_default();
             let unfreeze = MergeRequest::unfreeze(right, attempt, settled);
@@ -222,19 +242,21 @@ impl Merges {
         if absorbed.len() < ABSORBED_KEPT {
             return Vec::new();
         }
-        let asked = (self.nodes)().into_iter().map(|node| {
-            let remains = MergeRequest::remaining_replicas(absorbed.clone());
-            self.ask(node, remains)
+
+        let calls = (self.nodes)().into_iter().map(|node| {
+            let request = MergeRequest::remaining_replicas(absorbed.clone());
+            self.ask(node, request)
         });
-        let mut removable_absorbed: BTreeSet<ShardId> = absorbed.iter().copied().collect();
-        for reply in join_all(asked).await {
+
+        let mut removable: BTreeSet<ShardId> = absorbed.iter().copied().collect();
+        for reply in join_all(calls).await {
             match reply {
-                Ok(left) => removable_absorbed.retain(|shard| !left.contains(shard)),
-                // That node may have replicas of any of them.
+                Ok(remaining) => removable.retain(|shard| !remaining.contains(shard)),
+                // A node that does not answer may have replicas of any absorbed shard.
                 Err(_) => return Vec::new(),
             }
         }
-        removable_absorbed.into_iter().collect()
+        removable.into_iter().collect()
     }
 }
 
@@ -247,24 +269,28 @@ pub(super) async fn barrier(group: &Group) -> Result<()> {
 /// Returns the shard if its epoch is still the planned one.
 fn check_epoch(replica: &Replica, planned: Epoch) -> Result<ShardDescriptor> {
     let current = replica.reader().descriptor();
-    match current.epoch == planned {
-        true => Ok(current),
-        false => Err(Error::StaleEpoch { group: replica.group().id(), current: vec![current] }),
+    if current.epoch != planned {
+        return Err(Error::StaleEpoch { group: replica.group().id(), current: vec![current] });
     }
+    Ok(current)
 }
 
 /// Checks that all replicas can reach the freeze quickly.
 pub(super) fn check_replicas_keep_up(group: &Group) -> Result<()> {
     match group.lagging_replica(LAG_MAX, ANSWERED_WITHIN)? {
         None => Ok(()),
-        Some(late) => Err(Error::unavailable(group.id(), format!("{late} does not answer or lacks entries"))),
+        Some(lagging) => {
+            Err(Error::unavailable(group.id(), format!("{lagging} does not answer or lacks entries")))
+        }
     }
 }
 
+/// Unfreezes the right shard, which this node leads. `settled` is a position in the left shard's log at which the
+/// attempt had ended without absorbing anything.
 pub(super) async fn unfreeze(right: &Replica, attempt: MergeAttempt, settled: Position) -> Result<()> {
-    let planned = right.reader().row().descriptor.epoch;
+    let epoch = right.reader().row().descriptor.epoch;
     let step = MergeStep::Unfreeze(Unfreeze { attempt, settled });
-    match right.merge(planned, step).await? {
+    match right.merge(epoch, step).await? {
         MergeOutcome::Unfrozen | MergeOutcome::Settled => Ok(()),
         other => Err(refused(right.group(), other)),
     }

@@ -24,26 +24,26 @@ use crate::raft::Leadership;
 
 /// How long a shard stays frozen before its leader asks for the result of the merge.
 const ASK_AFTER: Duration = Duration::from_millis(300);
-/// The pause between two searches, with and without a shard that takes part in a merge. The first is also the
-/// pause after an attempt.
+/// The pause between two searches while a shard on this node is being merged, and after each recovery attempt.
 const CHECK_BUSY: Duration = Duration::from_millis(50);
+/// The pause between two searches at other times.
 const CHECK_IDLE: Duration = Duration::from_millis(200);
 
 impl Merges {
-    /// Runs until `stop`.
+    /// Searches for interrupted merges and resolves them, until `stop`.
     pub async fn run(self, stop: CancellationToken) -> TaskResult {
         let mut recovery = Recovery {
             merges: self,
             sweep: Sweep::default(),
             frozen: BTreeMap::new(),
-            under_way: BTreeSet::new(),
+            running: BTreeSet::new(),
             work: FuturesUnordered::new(),
         };
+
         loop {
-            let pause = match recovery.search() {
-                true => CHECK_BUSY,
-                false => CHECK_IDLE,
-            };
+            let any_merging = recovery.search();
+            let pause = if any_merging { CHECK_BUSY } else { CHECK_IDLE };
+
             // All of these are cancel-safe: a dropped one has taken nothing.
             tokio::select! {
                 biased;
@@ -54,6 +54,7 @@ impl Merges {
         }
     }
 
+    /// Cancels the merge of a left shard that this node leads, if the merge is still open and has no driver.
     async fn resolve_left(&self, left: &Replica, attempt: MergeAttempt, right: ShardId) -> Result<()> {
         barrier(left.group()).await?;
         match &left.reader().row().merge.role {
@@ -64,14 +65,16 @@ impl Merges {
         }
     }
 
-    /// Asks for the result of the merge that has frozen a shard which this node leads.
-    async fn ask_result(&self, right: &Replica, attempt: MergeAttempt) -> Result<()> {
+    /// Asks for the result of the merge that has frozen a shard which this node leads. Unfreezes the shard if the
+    /// merge was cancelled.
+    async fn resolve_right(&self, right: &Replica, attempt: MergeAttempt) -> Result<()> {
         let descriptor = right.reader().descriptor();
         // The left shard is usually on the same nodes, but may have moved or been absorbed since.
         let likely_nodes = descriptor.replicas.iter().map(|replica| replica.node);
         let nodes = likely_nodes.chain((self.nodes)());
-        let ask = MergeRequest::merge_result(descriptor.id, attempt);
-        match self.ask_any(nodes.collect(), ask).await? {
+
+        let request = MergeRequest::merge_result(descriptor.id, attempt);
+        match self.ask_any(nodes.collect(), request).await? {
             (MergeResult::Cancelled, settled) => unfreeze(right, attempt, settled).await,
             // If the shard was absorbed, its replicas end when the absorbing replicas next to them apply the
             // merge.
@@ -86,7 +89,8 @@ struct Recovery {
     sweep: Sweep,
     /// Since when each led shard has been frozen.
     frozen: BTreeMap<ShardId, (MergeAttempt, Instant)>,
-    under_way: BTreeSet<ShardId>,
+    /// The shards that have a recovery attempt in `work`.
+    running: BTreeSet<ShardId>,
     work: FuturesUnordered<BoxFuture<'static, (ShardId, Result<()>)>>,
 }
 
@@ -94,66 +98,76 @@ impl Recovery {
     /// Starts the recovery of interrupted merges. Returns whether any shard on this node takes part in a
     /// merge, even if another node leads it now.
     fn search(&mut self) -> bool {
-        let mut takes_part = false;
-        let mut found = BTreeSet::new();
+        let mut any_merging = false;
+        let mut led_merging = BTreeSet::new();
+
         for replica in self.sweep.next(&self.merges.registry) {
             let row = replica.reader().row();
             if row.merge.role == MergeRole::Idle {
                 continue;
             }
-            takes_part = true;
+            any_merging = true;
             self.sweep.keep(&replica);
+
             let Leadership::Leading { term } = *replica.group().leadership().borrow() else {
                 continue;
             };
             let shard = row.descriptor.id;
-            found.insert(shard);
+            led_merging.insert(shard);
+
             match &row.merge.role {
                 MergeRole::Idle => {}
-                MergeRole::Left(open) => self.left(replica.clone(), open.attempt, open.right),
+                MergeRole::Left(open) => self.maybe_resolve_left(replica.clone(), open.attempt, open.right),
                 MergeRole::Right(frozen) => {
                     let attempt = frozen.attempt;
                     // An earlier leader has frozen the shard, so the driver's message about the end may never
                     // arrive.
                     let is_inherited = frozen.position.term != term;
                     if is_inherited || self.is_frozen_long(shard, attempt) {
-                        self.right(shard, replica.clone(), attempt);
+                        self.maybe_resolve_right(shard, replica.clone(), attempt);
                     }
                 }
             }
         }
-        self.frozen.retain(|shard, _| found.contains(shard));
-        takes_part
+
+        self.frozen.retain(|shard, _| led_merging.contains(shard));
+        any_merging
     }
 
-    fn left(&mut self, left: Replica, attempt: MergeAttempt, right: ShardId) {
-        if self.merges.is_driven(attempt.left) || !self.under_way.insert(attempt.left) {
+    fn maybe_resolve_left(&mut self, left: Replica, attempt: MergeAttempt, right: ShardId) {
+        if self.merges.is_driven(attempt.left) || self.running.contains(&attempt.left) {
             return;
         }
+
         let merges = self.merges.clone();
         self.start(attempt.left, async move { merges.resolve_left(&left, attempt, right).await });
     }
 
+    /// Whether the shard has been frozen for `ASK_AFTER`, counted from the first call for this attempt.
     fn is_frozen_long(&mut self, shard: ShardId, attempt: MergeAttempt) -> bool {
         let now = Instant::now();
-        let since = self.frozen.entry(shard).or_insert((attempt, now));
-        if since.0 != attempt {
-            *since = (attempt, now);
+        let (known_attempt, since) = self.frozen.entry(shard).or_insert((attempt, now));
+        if *known_attempt != attempt {
+            *known_attempt = attempt;
+            *since = now;
         }
-        since.1.elapsed() >= ASK_AFTER
+        since.elapsed() >= ASK_AFTER
     }
 
-    fn right(&mut self, shard: ShardId, right: Replica, attempt: MergeAttempt) {
-        if !self.under_way.insert(shard) {
+    fn maybe_resolve_right(&mut self, shard: ShardId, right: Replica, attempt: MergeAttempt) {
+        if self.running.contains(&shard) {
             return;
         }
+
         debug!(%shard, ?attempt, "asking for the result of the merge that has frozen the shard");
         let merges = self.merges.clone();
-        self.start(shard, async move { merges.ask_result(&right, attempt).await });
+        self.start(shard, async move { merges.resolve_right(&right, attempt).await });
     }
 
     /// The work ends with a pause, because the next search repeats it at once if the merge is still open.
     fn start(&mut self, shard: ShardId, work: impl Future<Output = Result<()>> + Send + 'static) {
+        self.running.insert(shard);
+
         let paused = async move {
             let outcome = work.await;
             sleep(CHECK_BUSY).await;
@@ -163,7 +177,7 @@ impl Recovery {
     }
 
     fn end(&mut self, shard: ShardId, outcome: Result<()>) {
-        self.under_way.remove(&shard);
+        self.running.remove(&shard);
         match outcome {
             Ok(()) => {}
             Err(error @ Error::NotLeader { .. }) => debug!(%shard, %error, "interrupted merge not resolved"),
