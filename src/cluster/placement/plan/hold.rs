@@ -40,10 +40,11 @@ impl Excluded {
     /// Why the placement rule excludes a node with these labels.
     pub fn by_labels(rule: &Rule, labels: &Labels) -> Option<Excluded> {
         let label = rule.refusal(labels)?;
-        Some(match labels.get(&label.name) == Some(&label.value) {
-            true => Excluded::ForbiddenLabel(label),
-            false => Excluded::MissingLabel(label),
-        })
+        if labels.get(&label.name) == Some(&label.value) {
+            Some(Excluded::ForbiddenLabel(label))
+        } else {
+            Some(Excluded::MissingLabel(label))
+        }
     }
 
     /// Why a read replica on `to` would not count in place of one on `from`.
@@ -131,18 +132,25 @@ pub(super) fn replicas_instead_of(replicas: usize, wanted: usize) -> String {
 
 /// A busy node, with the reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Busy(NodeId, Bottleneck);
+pub struct Busy {
+    node: NodeId,
+    bottleneck: Bottleneck,
+}
 
 impl Busy {
+    /// `None` unless the node has had a bottleneck for `split_sustained`.
     pub(super) fn of(node: &NodeView, policy: &Policy) -> Option<Busy> {
-        let bottleneck = node.bottleneck(policy).filter(|_| node.is_busy(policy))?;
-        Some(Busy(node.id, bottleneck))
+        let bottleneck = node.bottleneck(policy)?;
+        if !node.is_busy(policy) {
+            return None;
+        }
+        Some(Busy { node: node.id, bottleneck })
     }
 }
 
 impl fmt::Display for Busy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.0, self.1)
+        write!(f, "{} {}", self.node, self.bottleneck)
     }
 }
 
@@ -203,13 +211,13 @@ pub enum Hold {
     Balanced {
         /// The unit of the amounts.
         unit: Unit,
-        /// The node that would give something away.
+        /// The node that would give up a replica or a leadership.
         from: NodeId,
-        /// Its amount.
+        /// The amount on `from`.
         here: u64,
         /// The best target node.
         to: NodeId,
-        /// Its amount.
+        /// The amount on `to`.
         there: u64,
         /// The difference that a move requires: what is moved, plus a margin.
         needed: u64,
@@ -228,9 +236,9 @@ pub enum Hold {
         /// Required time.
         needed: Duration,
     },
-    /// The processors of all suitable nodes are busy, so a split would only cost.
+    /// The CPUs of all suitable nodes are busy, so a split would only add overhead.
     BusyProcessors {
-        /// The use of the least busy ones in percent.
+        /// The CPU use of the least busy node, in percent.
         percent: u64,
         /// The limit.
         max: u64,
@@ -238,12 +246,12 @@ pub enum Hold {
     /// No node could take half of the shard from its busy leader.
     NoFreeNode {
         busy: Busy,
-        /// The limit for the processors of a free node, in percent; `None` if no node is suitable at all.
+        /// The limit for the CPU use of a free node, in percent; `None` if no node is suitable at all.
         max: Option<u64>,
     },
-    /// A move for bytes would burden a busy node.
+    /// A move that balances bytes would slow down a busy node.
     BusyNode(Busy),
-    /// A shard or a node is too new.
+    /// A shard or a node is so new that its load has not been measured yet.
     UnknownLoad,
     /// A split waits for a second sample of the keys.
     Sampling,
@@ -295,7 +303,7 @@ pub enum Hold {
     },
     /// The shard has not been small and idle for long enough.
     QuietTooShort {
-        /// How long it has been.
+        /// How long it has been small and idle.
         quiet_for: Duration,
         /// Required time.
         needed: Duration,
@@ -422,10 +430,11 @@ impl fmt::Display for Hold {
 
 fn write_excluded(f: &mut fmt::Formatter<'_>, excluded: &[(NodeId, Excluded)]) -> fmt::Result {
     write!(f, "no suitable node:")?;
-    excluded.iter().enumerate().try_for_each(|(index, (node, why))| {
+    for (index, (node, why)) in excluded.iter().enumerate() {
         let comma = if index == 0 { "" } else { "," };
-        write!(f, "{comma} {node} {why}")
-    })
+        write!(f, "{comma} {node} {why}")?;
+    }
+    Ok(())
 }
 
 /// The finding for one goal.

@@ -1,7 +1,7 @@
 //! How placement counts the load of shards and the sizes of nodes. Pure.
 //!
-//! Measured use decides whether placement acts, and counted load decides where. Use does not grow in proportion to load,
-//! because more writes share each log entry.
+//! The measured CPU use decides whether placement acts. The load, counted in operations per second, decides
+//! what moves where. CPU use does not grow in proportion to load, because more writes share each log entry.
 
 use quorate_base::types::node::Role;
 use quorate_base::types::policy::Policy;
@@ -13,10 +13,10 @@ use crate::placement::view::View;
 
 /// A shard is idle if the mean shard has this many times its load.
 const IDLE_BELOW_MEAN_TIMES: u64 = 8;
-/// A node gets at least this share of its processors when it competes with other programs.
+/// A node gets at least this share of its CPU when it competes with other programs.
 const AVAILABLE_SHARE_MIN: f64 = 0.25;
-/// Other programs reduce the size of a node only if they leave most nodes this many times as much. So nodes that share a
-/// machine have the same size.
+/// Other programs reduce the size of a node only if the median node has more than this many times its
+/// available share of CPU. So nodes that share a machine have the same size.
 const AVAILABLE_TOLERANCE: f64 = 1.5;
 
 /// The operations per second that a replica of a shard counts as.
@@ -27,12 +27,13 @@ pub(super) struct ShardLoad {
 }
 
 impl ShardLoad {
-    /// What a leadership transfer moves.
+    /// The load that a leadership transfer moves.
     pub(super) fn leadership(self) -> u64 {
         self.leader - self.follower
     }
 
-    /// Idle shards count as no load. Otherwise their leaders would follow each small change of the busy ones.
+    /// Idle shards count as no load. Otherwise their leaders would move after each small change in the load
+    /// of the busy shards.
     pub(super) fn is_idle(self) -> bool {
         self.leader == 0
     }
@@ -40,7 +41,8 @@ impl ShardLoad {
 
 /// The values of a cluster with which each shard and node is compared.
 pub(super) struct Scale {
-    /// 0 in a cluster with so little load that all shards count.
+    /// A shard with fewer operations per second is idle. 0 in a cluster with so little load that all shards
+    /// count.
     idle_below: u64,
     median_millicores: f64,
     median_available_share: f64,
@@ -79,12 +81,15 @@ impl Scale {
         ShardLoad { leader: cost + policy.leader_operations, follower: shard.work.writes.cost(policy) / 2 }
     }
 
-    /// The processors of a node, as a multiple of the median. 1 if they are unknown.
+    /// The CPU capacity of a node, as a multiple of the median. 1 if it is unknown.
     pub(super) fn size(&self, node: &NodeView) -> f64 {
-        node.processors.map_or(1.0, |processors| {
-            let left = AVAILABLE_TOLERANCE * available_share(processors) / self.median_available_share;
-            allowed_millicores(processors) / self.median_millicores * left.min(1.0)
-        })
+        let Some(processors) = node.processors else {
+            return 1.0;
+        };
+
+        let relative_cores = allowed_millicores(processors) / self.median_millicores;
+        let availability = AVAILABLE_TOLERANCE * available_share(processors) / self.median_available_share;
+        relative_cores * availability.min(1.0)
     }
 }
 
@@ -92,6 +97,7 @@ fn allowed_millicores(processors: ProcessorUse) -> f64 {
     processors.allowed_millicores.max(1) as f64
 }
 
+/// The share of a node's allowed CPU that other programs leave to it.
 fn available_share(processors: ProcessorUse) -> f64 {
     (processors.available_millicores as f64 / allowed_millicores(processors)).max(AVAILABLE_SHARE_MIN)
 }

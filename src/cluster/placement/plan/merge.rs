@@ -7,7 +7,8 @@
 //! nodes of the other first, one at a time: the voters, and then the read replicas.
 //!
 //! Neighbours on the same nodes also form a pair under load, if together they are a small part of a node's load. Their writes
-//! then share log entries. Others do not move until they are idle, so that a daily peak copies nothing.
+//! then share log entries. Neighbours on different nodes do not move until they are idle, so that a daily
+//! peak copies nothing.
 //!
 //! **Merging does not conflict with other goals.** Two neighbours only form a pair if all moves are possible:
 //! each node is suitable and has enough disk space, and no move increases the number of replicas in a zone.
@@ -23,7 +24,7 @@ use quorate_base::types::{Key, NodeId, ReplicaKind, ShardId};
 use crate::placement::plan::draft::{Decision, Draft, Proposal};
 use crate::placement::plan::hold::{Excluded, Finding, Hold, Unit};
 use crate::placement::plan::leaders::leader;
-use crate::placement::plan::read_replicas::behind;
+use crate::placement::plan::read_replicas::check_read_replicas_caught_up;
 use crate::placement::plan::replicas::without;
 use crate::placement::plan::split_load::SHARD_CORES_MAX;
 use crate::placement::plan::targets::{exclusion_with_spare_space, read_exclusion, replicas_in_zone};
@@ -39,8 +40,12 @@ struct Pair<'a> {
     right: &'a ShardView,
 }
 
-/// Moves a replica from the first node to the second.
-type Relocation = (NodeId, NodeId);
+/// The move of one replica between two nodes.
+#[derive(Clone, Copy)]
+struct Relocation {
+    from: NodeId,
+    to: NodeId,
+}
 
 /// Merge: no more shards than necessary.
 pub(super) fn merge(draft: &mut Draft<'_>) {
@@ -48,11 +53,13 @@ pub(super) fn merge(draft: &mut Draft<'_>) {
     for pair in &pairs {
         plan_pair(draft, *pair);
     }
+
     let mut shards = draft.view.shards.values();
     let explained = shards.find(|shard| draft.explains(shard) && !draft.is_occupied(shard));
-    let unpaired = explained.filter(|shard| !pairs.iter().any(|pair| pair.has(shard)));
-    if let Some(shard) = unpaired {
-        let finding = finding(draft, shard);
+    if let Some(shard) = explained
+        && !pairs.iter().any(|pair| pair.contains(shard))
+    {
+        let finding = why_unpaired(draft, shard);
         draft.note(shard, Goal::Merge, finding);
     }
 }
@@ -64,16 +71,17 @@ pub(super) fn shards_in_pairs(draft: &Draft<'_>) -> BTreeSet<ShardId> {
 }
 
 impl<'a> Pair<'a> {
-    fn has(self, shard: &ShardView) -> bool {
-        [self.left, self.right].map(|it| it.descriptor.id).contains(&shard.descriptor.id)
+    fn contains(self, shard: &ShardView) -> bool {
+        self.is_left(shard) || shard.descriptor.id == self.right.descriptor.id
+    }
+
+    fn is_left(self, shard: &ShardView) -> bool {
+        shard.descriptor.id == self.left.descriptor.id
     }
 
     /// The smaller shard, which is faster to move, and the other one.
-    fn mover(self) -> (&'a ShardView, &'a ShardView) {
-        match self.left.bytes < self.right.bytes {
-            true => (self.left, self.right),
-            false => (self.right, self.left),
-        }
+    fn mover_and_other(self) -> (&'a ShardView, &'a ShardView) {
+        if self.left.bytes < self.right.bytes { (self.left, self.right) } else { (self.right, self.left) }
     }
 
     fn bytes(self) -> u64 {
@@ -84,12 +92,14 @@ impl<'a> Pair<'a> {
         self.left.load.cost(draft.policy) + self.right.load.cost(draft.policy)
     }
 
-    /// Large shards are not worth moving for a merge.
+    /// The size limit. It can be higher for shards on the same nodes: large shards are not worth moving for a
+    /// merge.
     fn bytes_max(self, draft: &Draft<'_>) -> u64 {
         let max = draft.policy.merge_bytes_max().unwrap_or(0);
-        match are_on_same_nodes(draft, self.left, self.right) {
-            true => max.max(draft.policy.merge_in_place_bytes),
-            false => max,
+        if are_on_same_nodes(draft, self.left, self.right) {
+            max.max(draft.policy.merge_in_place_bytes)
+        } else {
+            max
         }
     }
 
@@ -100,17 +110,24 @@ impl<'a> Pair<'a> {
         let are_idle = draft.load(self.left).is_idle() && draft.load(self.right).is_idle();
         if !is_small
             || are_idle
-            || ![self.left, self.right].iter().all(|shard| is_steady_under_load(draft, shard))
+            || !is_steady_under_load(draft, self.left)
+            || !is_steady_under_load(draft, self.right)
             || !are_on_same_nodes(draft, self.left, self.right)
         {
             return false;
         }
 
-        // Any of the voters may lead the result.
-        let operations = self.cost(draft).max(self.left.work.cost(policy) + self.right.work.cost(policy));
+        // Both the short-term and the long-term average must fit.
+        let long_term_operations = self.left.work.cost(policy) + self.right.work.cost(policy);
+        let operations = self.cost(draft).max(long_term_operations);
+
+        // Any of the voters may lead the merged shard, so the smallest node sets the limit.
         let sizes = self.left.voters().filter_map(|voter| Some(draft.forecasts.get(&voter.node)?.size));
-        let max = MEAN_LOAD_SHARE_MAX * draft.mean_load(self.left) * sizes.fold(f64::MAX, f64::min);
-        let is_far_from_split = match leader(draft, self.left).and_then(|(_, it)| it.cores_for(operations)) {
+        let smallest_size = sizes.fold(f64::MAX, f64::min);
+        let max = MEAN_LOAD_SHARE_MAX * draft.mean_load(self.left) * smallest_size;
+
+        let leader_cores = leader(draft, self.left).and_then(|(_, forecast)| forecast.cores_for(operations));
+        let is_far_from_split = match leader_cores {
             Some(cores) if !policy.has_fixed_split_load => cores <= SHARD_CORES_MAX / 2.0,
             Some(_) | None => operations <= policy.split_operations / 2,
         };
@@ -157,41 +174,48 @@ fn pairs<'a>(draft: &Draft<'a>) -> Vec<Pair<'a>> {
         if !may_merge || absorbed.contains(&left.descriptor.id) {
             continue;
         }
-        let right = right_neighbour(&starts, left);
-        let pair = right.map(|right| Pair { left, right });
-        if let Some(pair) = pair.filter(|pair| check(draft, *pair).is_ok()) {
-            absorbed.insert(pair.right.descriptor.id);
+
+        let Some(right) = right_neighbour(&starts, left) else { continue };
+        let pair = Pair { left, right };
+        if check_pair(draft, pair).is_ok() {
+            absorbed.insert(right.descriptor.id);
             pairs.push(pair);
         }
     }
     pairs
 }
 
-/// Of two shards with the same first key, the one with the older bounds has not been reported again yet.
+/// The shards by their first key. If two have the same first key, the newer bounds win: the other shard has
+/// not been reported again yet.
 fn by_start<'a>(draft: &Draft<'a>) -> BTreeMap<&'a Key, &'a ShardView> {
     let mut shards: Vec<&ShardView> = draft.view.shards.values().collect();
     shards.sort_by_key(|shard| shard.descriptor.epoch.bounds);
-    let starts = shards.into_iter();
-    starts.map(|shard| (&shard.descriptor.range.start, shard)).collect()
+    shards.into_iter().map(|shard| (&shard.descriptor.range.start, shard)).collect()
 }
 
 fn right_neighbour<'a>(starts: &BTreeMap<&Key, &'a ShardView>, left: &ShardView) -> Option<&'a ShardView> {
-    let right = starts.get(left.descriptor.range.end.as_ref()?)?;
-    (right.descriptor.id != left.descriptor.id).then_some(*right)
+    let end = left.descriptor.range.end.as_ref()?;
+    let right = *starts.get(end)?;
+    if right.descriptor.id == left.descriptor.id {
+        return None;
+    }
+    Some(right)
 }
 
 /// Whether two neighbours form a pair. If not, returns the finding for the left one.
-fn check(draft: &Draft<'_>, pair: Pair<'_>) -> Result<(), Finding> {
-    let finding_for = |shard: &ShardView, hold| match shard.descriptor.id == pair.left.descriptor.id {
-        true => Finding::Held(hold),
-        false => Finding::Neighbour(shard.descriptor.id, Box::new(Finding::Held(hold))),
+fn check_pair(draft: &Draft<'_>, pair: Pair<'_>) -> Result<(), Finding> {
+    let finding_for = |shard: &ShardView, hold| {
+        let held = Finding::Held(hold);
+        if pair.is_left(shard) { held } else { Finding::Neighbour(shard.descriptor.id, Box::new(held)) }
     };
+
     let must_be_idle = !pair.fits_under_load(draft);
     if must_be_idle {
-        check_size(draft, pair).map_err(Finding::Held)?;
+        check_size_and_load(draft, pair).map_err(Finding::Held)?;
     }
     check_keys(draft, pair).map_err(Finding::Held)?;
     check_bounds(draft, pair).map_err(Finding::Held)?;
+
     for shard in [pair.left, pair.right] {
         let needed = draft.policy.merge_sustained;
         if must_be_idle && shard.quiet_for < needed {
@@ -199,22 +223,26 @@ fn check(draft: &Draft<'_>, pair: Pair<'_>) -> Result<(), Finding> {
         }
         check_shard(draft, shard).map_err(|hold| finding_for(shard, hold))?;
     }
-    let (mover, other) = pair.mover();
+
+    let (mover, other) = pair.mover_and_other();
     relocations_to(draft, mover, other).map_err(|hold| finding_for(mover, hold))?;
     Ok(())
 }
 
-fn check_size(draft: &Draft<'_>, pair: Pair<'_>) -> Result<(), Hold> {
+fn check_size_and_load(draft: &Draft<'_>, pair: Pair<'_>) -> Result<(), Hold> {
     let with = pair.right.descriptor.id;
-    let (bytes, max) = (pair.bytes(), pair.bytes_max(draft));
+    let bytes = pair.bytes();
+    let max = pair.bytes_max(draft);
     if bytes > max {
         return Err(Hold::TooBig { with, bytes, max });
     }
-    let (operations, max) = (pair.cost(draft), draft.policy.merge_operations_max());
-    match operations > max {
-        true => Err(Hold::TooBusy { with, operations, max }),
-        false => Ok(()),
+
+    let operations = pair.cost(draft);
+    let max = draft.policy.merge_operations_max();
+    if operations > max {
+        return Err(Hold::TooBusy { with, operations, max });
     }
+    Ok(())
 }
 
 fn check_keys(draft: &Draft<'_>, pair: Pair<'_>) -> Result<(), Hold> {
@@ -241,40 +269,49 @@ fn check_shard(draft: &Draft<'_>, shard: &ShardView) -> Result<(), Hold> {
     if !draft.is_led(shard) {
         return Err(Hold::NoLeader);
     }
-    let is_expected = draft.operator(shard).is_some();
-    if let Some(learner) = shard.learner().filter(|_| !is_expected) {
-        return Err(Hold::Learner(learner));
+
+    // While the shard has an operator, a replica that is still catching up is expected.
+    if draft.operator(shard).is_none() {
+        if let Some(learner) = shard.learner() {
+            return Err(Hold::Learner(learner));
+        }
+        check_read_replicas_caught_up(draft, shard)?;
     }
-    if let Some(hold) = behind(draft, shard).filter(|_| !is_expected) {
-        return Err(hold);
-    }
-    let (nodes, wanted) =
-        (nodes_after_operator(draft, shard, ReplicaKind::Voter), draft.rule(shard).replicas);
+
+    let nodes = nodes_after_operator(draft, shard, ReplicaKind::Voter);
+    let wanted = draft.rule(shard).replicas;
     if nodes.len() != wanted {
-        let replicas = nodes.len();
-        return Err(Hold::WrongReplicaCount { replicas, wanted });
+        return Err(Hold::WrongReplicaCount { replicas: nodes.len(), wanted });
     }
-    nodes.into_iter().try_for_each(|node| {
+
+    for node in nodes {
         let forecast = draft.forecasts.get(&node).ok_or(Hold::NotMember(node))?;
-        let fitness = forecast.fitness(shard);
-        fitness.map_err(|unfit| Hold::Unfit(node, unfit))
-    })
+        forecast.fitness(shard).map_err(|unfit| Hold::Unfit(node, unfit))?;
+    }
+    Ok(())
 }
 
-/// The nodes of its replicas of one kind after its current operator.
+/// The nodes that will have the shard's replicas of one kind once its current operator is done.
 fn nodes_after_operator(draft: &Draft<'_>, shard: &ShardView, kind: ReplicaKind) -> Vec<NodeId> {
     let replicas = shard.voters().chain(shard.descriptor.read_replicas());
-    let mut nodes: BTreeSet<NodeId> = replicas.filter(|it| it.id.kind() == kind).map(|it| it.node).collect();
+    let mut nodes: BTreeSet<NodeId> =
+        replicas.filter(|replica| replica.id.kind() == kind).map(|replica| replica.node).collect();
+
     if let Some(Operator { action, .. }) = draft.operator(shard) {
         if let Action::Remove { replica } | Action::Move { from: replica, .. } = action {
             nodes.remove(&replica.node);
         }
-        nodes.extend(action.new_replica().filter(|(_, added)| *added == kind).map(|(to, _)| to));
+        if let Some((to, added_kind)) = action.new_replica()
+            && added_kind == kind
+        {
+            nodes.insert(to);
+        }
     }
     nodes.into_iter().collect()
 }
 
-/// A merge needs no more than this. The left shard decides which of these nodes have voters.
+/// Whether both shards will have replicas, of either kind, on the same nodes. That is enough for a merge: the
+/// left shard decides which of these nodes have voters.
 fn are_on_same_nodes(draft: &Draft<'_>, one: &ShardView, other: &ShardView) -> bool {
     let nodes = |shard| -> BTreeSet<NodeId> {
         let kinds = [ReplicaKind::Voter, ReplicaKind::ReadReplica].into_iter();
@@ -289,7 +326,10 @@ fn relocations_to(draft: &Draft<'_>, mover: &ShardView, other: &ShardView) -> Re
     if are_on_same_nodes(draft, mover, other) {
         return Ok(Vec::new());
     }
-    Ok([voter_relocations(draft, mover, other)?, read_replica_relocations(draft, mover, other)?].concat())
+
+    let voters = voter_relocations(draft, mover, other)?;
+    let read_replicas = read_replica_relocations(draft, mover, other)?;
+    Ok([voters, read_replicas].concat())
 }
 
 /// Each read replica moves to a node that counts for the same labels of the rule.
@@ -298,26 +338,33 @@ fn read_replica_relocations(
     mover: &ShardView,
     other: &ShardView,
 ) -> Result<Vec<Relocation>, Hold> {
-    let [here, there] =
-        [mover, other].map(|shard| nodes_after_operator(draft, shard, ReplicaKind::ReadReplica));
-    let (mut leaving, wanted) =
-        (without_all(&here, &there), draft.view.wanted_read_replicas(mover, draft.policy));
-    let differ = || Hold::ReadReplicasDiffer(other.descriptor.id);
+    let here = nodes_after_operator(draft, mover, ReplicaKind::ReadReplica);
+    let there = nodes_after_operator(draft, other, ReplicaKind::ReadReplica);
+    let mut leaving = without_all(&here, &there);
+
+    let wanted = draft.view.wanted_read_replicas(mover, draft.policy);
+    let keeps_labels = |from, to| Excluded::instead_of(draft.view, &wanted, from, to).is_none();
+
     let mut relocations = Vec::new();
     for to in without_all(&there, &here) {
-        if let Some(why) =
-            draft.forecasts.get(&to).and_then(|forecast| read_exclusion(draft, mover, forecast))
+        if let Some(forecast) = draft.forecasts.get(&to)
+            && let Some(why) = read_exclusion(draft, mover, forecast)
         {
             return Err(Hold::NoNode(vec![(to, why)]));
         }
-        let counts_for = |one, other| Excluded::instead_of(draft.view, &wanted, one, other).is_none();
-        let from = leaving
-            .iter()
-            .position(|from| counts_for(*from, to) && counts_for(to, *from))
-            .ok_or_else(differ)?;
-        relocations.push((leaving.remove(from), to));
+
+        let has_same_labels = |from: &NodeId| keeps_labels(*from, to) && keeps_labels(to, *from);
+        let Some(index) = leaving.iter().position(has_same_labels) else {
+            return Err(Hold::ReadReplicasDiffer(other.descriptor.id));
+        };
+        let from = leaving.remove(index);
+        relocations.push(Relocation { from, to });
     }
-    if leaving.is_empty() { Ok(relocations) } else { Err(differ()) }
+
+    if !leaving.is_empty() {
+        return Err(Hold::ReadReplicasDiffer(other.descriptor.id));
+    }
+    Ok(relocations)
 }
 
 fn voter_relocations(
@@ -325,27 +372,30 @@ fn voter_relocations(
     mover: &ShardView,
     other: &ShardView,
 ) -> Result<Vec<Relocation>, Hold> {
-    let [mut here, there] =
-        [mover, other].map(|shard| nodes_after_operator(draft, shard, ReplicaKind::Voter));
+    let mut here = nodes_after_operator(draft, mover, ReplicaKind::Voter);
+    let there = nodes_after_operator(draft, other, ReplicaKind::Voter);
+
     let mut leaving: Vec<NodeId> = without_all(&here, &there);
     // The leader moves last.
     leaving.sort_by_key(|node| mover.leading().is_some_and(|leading| leading.node == *node));
-    let mut coming: Vec<NodeId> = without_all(&there, &here);
-    for node in &coming {
-        let why =
-            draft.forecasts.get(node).and_then(|forecast| exclusion_with_spare_space(draft, mover, forecast));
-        if let Some(why) = why {
+
+    let mut arriving: Vec<NodeId> = without_all(&there, &here);
+    for node in &arriving {
+        if let Some(forecast) = draft.forecasts.get(node)
+            && let Some(why) = exclusion_with_spare_space(draft, mover, forecast)
+        {
             return Err(Hold::NoNode(vec![(*node, why)]));
         }
     }
+
     let mut relocations = Vec::new();
-    while !coming.is_empty() {
-        let (from, to) = next_relocation(draft, mover, &here, (&leaving, &coming))?;
+    while !arriving.is_empty() {
+        let Relocation { from, to } = next_relocation(draft, mover, &here, &leaving, &arriving)?;
         leaving.retain(|node| *node != from);
-        coming.retain(|node| *node != to);
+        arriving.retain(|node| *node != to);
         here.retain(|node| *node != from);
         here.push(to);
-        relocations.push((from, to));
+        relocations.push(Relocation { from, to });
     }
     Ok(relocations)
 }
@@ -355,24 +405,25 @@ fn next_relocation(
     draft: &Draft<'_>,
     mover: &ShardView,
     here: &[NodeId],
-    (leaving, coming): (&[NodeId], &[NodeId]),
+    leaving: &[NodeId],
+    arriving: &[NodeId],
 ) -> Result<Relocation, Hold> {
     let rule = draft.rule(mover);
     for from in leaving {
         let kept = without(here, *from);
-        let replicas_in_zone = |node: NodeId| replicas_in_zone(draft, rule, &kept, node);
-        let to = coming.iter().find(|to| replicas_in_zone(**to) <= replicas_in_zone(*from));
+        let kept_in_zone = |node: NodeId| replicas_in_zone(draft, rule, &kept, node);
+        let to = arriving.iter().find(|to| kept_in_zone(**to) <= kept_in_zone(*from));
         if let Some(to) = to {
-            return Ok((*from, *to));
+            return Ok(Relocation { from: *from, to: *to });
         }
     }
-    let fullest = coming.iter().map(|to| replicas_in_zone(draft, rule, here, *to)).max();
+
+    let fullest = arriving.iter().map(|to| replicas_in_zone(draft, rule, here, *to)).max();
     Err(Hold::NoZone { replicas: fullest.unwrap_or(0) + 1 })
 }
 
 fn without_all(nodes: &[NodeId], left_out: &[NodeId]) -> Vec<NodeId> {
-    let kept = nodes.iter().copied();
-    kept.filter(|node| !left_out.contains(node)).collect()
+    nodes.iter().copied().filter(|node| !left_out.contains(node)).collect()
 }
 
 /// Plans the next action for a pair.
@@ -381,33 +432,33 @@ fn plan_pair(draft: &mut Draft<'_>, pair: Pair<'_>) {
         note_occupied(draft, pair);
         return;
     }
-    let (mover, _) = pair.mover();
-    let (shard, decision) = match next(draft, pair) {
+
+    let (mover, _) = pair.mover_and_other();
+    let (shard, decision) = match next_move(draft, pair) {
         Ok(None) => (pair.left, Ok(Some(absorb(draft, pair)))),
-        other => (mover, other),
-    };
-    let other = match shard.descriptor.id == pair.left.descriptor.id {
-        true => pair.right,
-        false => pair.left,
+        move_or_hold => (mover, move_or_hold),
     };
     let finding = draft.decide(shard, Goal::Merge, decision);
-    let finding = Finding::Neighbour(shard.descriptor.id, Box::new(finding));
-    draft.note(other, Goal::Merge, finding);
+
+    let other = if pair.is_left(shard) { pair.right } else { pair.left };
+    draft.note(other, Goal::Merge, Finding::Neighbour(shard.descriptor.id, Box::new(finding)));
 }
 
 /// The next move towards a common set of nodes; `None` when both shards are on the same nodes.
-fn next(draft: &Draft<'_>, pair: Pair<'_>) -> Decision {
-    let (mover, other) = pair.mover();
-    let Some((from, to)) = relocations_to(draft, mover, other)?.first().copied() else {
+fn next_move(draft: &Draft<'_>, pair: Pair<'_>) -> Decision {
+    let (mover, other) = pair.mover_and_other();
+    let Some(Relocation { from, to }) = relocations_to(draft, mover, other)?.first().copied() else {
         return Ok(None);
     };
     let from = mover.descriptor.replica_on(from);
     let from = from.expect("the shard has no operator, so its replicas are on these nodes");
+
     // The leadership moves with its replica, perhaps to the node that has just given it away.
     let is_recent_leader = mover.leader == Some(from.id) && mover.has_recent_leader(draft.policy);
     if mover.moved_recently(from.id, draft.policy) || is_recent_leader {
         return Err(Hold::RecentChange);
     }
+
     Ok(Some(Proposal {
         action: Action::Move { from, to },
         reason: format!("{} has a replica there; {}", other.descriptor.id, pair.describe_total(draft)),
@@ -425,9 +476,10 @@ fn absorb(draft: &Draft<'_>, pair: Pair<'_>) -> Proposal {
 /// Each shard of a pair waits for the operator of the other.
 fn note_occupied(draft: &mut Draft<'_>, pair: Pair<'_>) {
     for (shard, other) in [(pair.left, pair.right), (pair.right, pair.left)] {
-        let operator = draft.operator(other).map(ToString::to_string);
-        if let Some(operator) = operator.filter(|_| !draft.is_occupied(shard)) {
-            let held = Finding::Held(Hold::Operator(operator));
+        if let Some(operator) = draft.operator(other)
+            && !draft.is_occupied(shard)
+        {
+            let held = Finding::Held(Hold::Operator(operator.to_string()));
             let finding = Finding::Neighbour(other.descriptor.id, Box::new(held));
             draft.note(shard, Goal::Merge, finding);
         }
@@ -435,13 +487,16 @@ fn note_occupied(draft: &mut Draft<'_>, pair: Pair<'_>) {
 }
 
 /// Why a shard is in no pair. Nothing to explain for a shard that is large or busy or is the last one.
-fn finding(draft: &Draft<'_>, left: &ShardView) -> Finding {
+fn why_unpaired(draft: &Draft<'_>, left: &ShardView) -> Finding {
     if !left.is_quiet(draft.policy) {
         return Finding::InOrder;
     }
     let Some(right) = right_neighbour(&by_start(draft), left) else {
         return Finding::InOrder;
     };
-    let checked = check(draft, Pair { left, right });
-    checked.err().unwrap_or(Finding::InOrder)
+
+    match check_pair(draft, Pair { left, right }) {
+        Ok(()) => Finding::InOrder,
+        Err(finding) => finding,
+    }
 }

@@ -1,4 +1,6 @@
-//! Splits a shard at the bounds of rules and keyspaces, and a large shard in the middle. Its leader determines that key. Pure.
+//! Splits a shard at the bounds of rules and keyspaces, and a large shard in the middle. Pure.
+//!
+//! The shard's leader finds the middle key. Splits because of load are in `split_load.rs`.
 
 use quorate_base::types::operator::{Action, SplitPoint};
 
@@ -8,31 +10,34 @@ use crate::placement::shard::ShardView;
 
 /// Part: no keys of two placement rules in one shard, and no required boundary of a keyspace inside one.
 pub(super) fn part(draft: &Draft<'_>, shard: &ShardView) -> Decision {
-    let bound = draft.view.wanted_bound(&shard.descriptor.range);
-    Ok(bound.map(|bound| {
-        let reason = bound.to_string();
-        split(SplitPoint::Key(bound.key), reason)
-    }))
+    let Some(bound) = draft.view.wanted_bound(&shard.descriptor.range) else {
+        return Ok(None);
+    };
+
+    let reason = bound.to_string();
+    Ok(Some(split(SplitPoint::Key(bound.key), reason)))
 }
 
-/// Split by size.
+/// Splits a shard that has too many bytes or keys.
 pub(super) fn by_size(draft: &Draft<'_>, shard: &ShardView) -> Decision {
-    let (policy, of) = (draft.policy, |bytes| Unit::Bytes.of(bytes));
+    let policy = draft.policy;
     let reason = if shard.bytes >= policy.split_bytes {
-        format!("it has {}, the limit is {}", of(shard.bytes), of(policy.split_bytes))
+        format!("it has {}, the limit is {}", Unit::Bytes.of(shard.bytes), Unit::Bytes.of(policy.split_bytes))
     } else if shard.keys >= policy.split_keys {
         format!("it has {} keys, the limit is {}", shard.keys, policy.split_keys)
     } else {
         return Ok(None);
     };
+
     if shard.keys == 1 {
         return Err(Hold::OneKey);
     }
-    check_whole(draft, shard)?;
+    check_no_whole_keyspace(draft, shard)?;
     Ok(Some(split(SplitPoint::Middle, reason)))
 }
 
-pub(super) fn check_whole(draft: &Draft<'_>, shard: &ShardView) -> Result<(), Hold> {
+/// Fails if the shard has a keyspace that must not be split.
+pub(super) fn check_no_whole_keyspace(draft: &Draft<'_>, shard: &ShardView) -> Result<(), Hold> {
     match draft.view.whole_keyspace(&shard.descriptor.range) {
         Some(keyspace) => Err(Hold::WholeKeyspace(keyspace.name.to_string())),
         None => Ok(()),

@@ -8,53 +8,70 @@ use quorate_base::types::policy::Policy;
 use crate::placement::plan::hold::Hold;
 use crate::placement::shard::ShardView;
 
-/// A key that divides the load now and did so earlier, and the share in percent to the left of it.
-pub(super) fn lasting_key(shard: &ShardView, policy: &Policy) -> Result<(Key, u64), Hold> {
-    halving_key(shard, &shard.sample, policy)?;
-    let (earlier, _) = halving_key(shard, &shard.earlier_sample, policy).map_err(|_| Hold::Sampling)?;
+/// A key at which a shard can be split.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct SplitKey {
+    pub(super) key: Key,
+    /// The share of the load to the left of the key.
+    pub(super) left_percent: u64,
+}
 
-    // Half of the usual share, so that the errors of two samples do not look like a sequence.
-    let left = shard.sample.iter().filter(|key| **key < earlier).count();
+/// A key that divides the load now and also did so in the earlier sample.
+pub(super) fn stable_split_key(shard: &ShardView, policy: &Policy) -> Result<SplitKey, Hold> {
+    // Each sample must allow a split on its own.
+    halving_key(shard, &shard.sample, policy)?;
+    let earlier = halving_key(shard, &shard.earlier_sample, policy).map_err(|_| Hold::Sampling)?;
+
+    // The earlier key must still divide the current sample. Half of the usual share is enough, so that
+    // sampling errors do not look like sequential keys.
+    let left = shard.sample.iter().filter(|key| **key < earlier.key).count();
     let lighter_percent = 100 * left.min(shard.sample.len() - left) / shard.sample.len();
     if 2 * (lighter_percent as u64) < policy.split_share_min_percent {
         return Err(Hold::SequentialKeys);
     }
-    halving_key(shard, &[&shard.earlier_sample[..], &shard.sample].concat(), policy)
+
+    let both_samples = [&shard.earlier_sample[..], &shard.sample].concat();
+    halving_key(shard, &both_samples, policy)
 }
 
-/// The key that divides the load most evenly, and the share in percent to the left of it.
-fn halving_key(shard: &ShardView, sample: &[Key], policy: &Policy) -> Result<(Key, u64), Hold> {
+/// The key that divides a sample most evenly.
+fn halving_key(shard: &ShardView, sample: &[Key], policy: &Policy) -> Result<SplitKey, Hold> {
     let range = &shard.descriptor.range;
     // Old samples may contain keys that the shard has lost in a split.
-    let inside = sample.iter().filter(|key| range.contains(key));
-    let mut sample: Vec<&Key> = inside.collect();
+    let mut sample: Vec<&Key> = sample.iter().filter(|key| range.contains(key)).collect();
     sample.sort_unstable();
     if sample.len() < policy.split_samples_min.max(1) {
         return Err(Hold::TooFewSamples { known: sample.len(), needed: policy.split_samples_min });
     }
+
     let percent = |count: usize| count as u64 * 100 / sample.len() as u64;
+    let lighter_half = |left: usize| left.min(sample.len() - left);
+
     let mut best: Option<(Key, usize)> = None;
     let mut hottest: Option<(&Key, usize)> = None;
     let mut left = 0;
-    for alike in sample.chunk_by(|one, other| one == other) {
-        let key = alike[0];
-        let lighter = |left: usize| left.min(sample.len() - left);
-        if *key != range.start && best.as_ref().is_none_or(|best| lighter(left) > lighter(best.1)) {
+    for occurrences in sample.chunk_by(|one, other| one == other) {
+        let key = occurrences[0];
+        // A split at the start of the range would leave the left half empty.
+        if *key != range.start
+            && best.as_ref().is_none_or(|(_, best_left)| lighter_half(left) > lighter_half(*best_left))
+        {
             best = Some((key.clone(), left));
         }
-        if hottest.is_none_or(|(_, count)| alike.len() > count) {
-            hottest = Some((key, alike.len()));
+        if hottest.is_none_or(|(_, count)| occurrences.len() > count) {
+            hottest = Some((key, occurrences.len()));
         }
-        left += alike.len();
+        left += occurrences.len();
     }
-    let fair = |left: usize| percent(left.min(sample.len() - left)) >= policy.split_share_min_percent;
-    match best {
-        Some((key, left)) if fair(left) => Ok((key, percent(left))),
-        Some(_) | None => {
-            let (key, count) = hottest.expect("the sample has keys");
-            Err(Hold::HotKey { key: key.clone(), percent: percent(count) })
-        }
+
+    if let Some((key, left)) = best
+        && percent(lighter_half(left)) >= policy.split_share_min_percent
+    {
+        return Ok(SplitKey { key, left_percent: percent(left) });
     }
+
+    let (key, count) = hottest.expect("the sample has keys");
+    Err(Hold::HotKey { key: key.clone(), percent: percent(count) })
 }
 
 #[cfg(test)]
@@ -65,7 +82,7 @@ mod tests {
     use super::*;
 
     /// The result for a sample of one-letter keys.
-    fn halved(start: &'static str, sample: &str) -> Result<(Key, u64), Hold> {
+    fn halved(start: &'static str, sample: &str) -> Result<SplitKey, Hold> {
         let mut shard = ShardView::new(ShardDescriptor {
             id: ShardId(1),
             range: KeyRange { start: start.into(), end: None },
@@ -79,7 +96,7 @@ mod tests {
 
     #[test]
     fn the_key_that_halves_the_load_is_found_in_an_unordered_sample() {
-        let at = |key: &'static str, percent| Ok((Key::from(key), percent));
+        let at = |key: &'static str, left_percent| Ok(SplitKey { key: Key::from(key), left_percent });
         assert_eq!(halved("", "dcba"), at("c", 50));
         assert_eq!(halved("", "aabbbbbcdd"), at("c", 70));
         assert_eq!(halved("", "aaaabbbbcc"), at("b", 40));

@@ -1,7 +1,16 @@
 //! When a shard is split because of its load. Pure.
 //!
-//! Two groups can use more processors than one, but need more processor time for the same requests. So a shard is split only
-//! if it limits the speed, and free processors can take one half.
+//! Two groups can use more cores than one, but need more CPU time for the same requests. So a shard is split
+//! only if it limits the throughput, and free cores can take one half.
+//!
+//! A fixed threshold decides if an administrator has set one, or if the leader does not measure its CPU use.
+//! Otherwise these reasons are checked in order:
+//!
+//! 1. The shard uses more than one core of its leader's node (`above_one_core`).
+//! 2. No move can relieve a busy node, but half of the shard would fit on another node (`uneven`).
+//! 3. The shard alone would make any node busy (`oversized`).
+//!
+//! `split_key.rs` then chooses the key. Afterwards `balance.rs` and `overload.rs` distribute the halves.
 
 use quorate_base::types::operator::{Goal, SplitPoint};
 use quorate_base::types::shard::Replica;
@@ -9,13 +18,13 @@ use quorate_base::types::shard::Replica;
 use crate::placement::plan::draft::{Decision, Draft, Forecast};
 use crate::placement::plan::hold::{Busy, Hold};
 use crate::placement::plan::leaders::leader;
-use crate::placement::plan::overload::{Outlet, can_relieve, outlets, target_load_max};
-use crate::placement::plan::split::{check_whole, split};
-use crate::placement::plan::split_key::lasting_key;
+use crate::placement::plan::overload::{LoadTarget, can_relieve, load_targets, target_load_max};
+use crate::placement::plan::split::{check_no_whole_keyspace, split};
+use crate::placement::plan::split_key::{SplitKey, stable_split_key};
 use crate::placement::shard::ShardView;
 
 /// A shard that alone gives a node this multiple of the mean load is split before it moves, so that nothing is copied twice.
-/// Its load has just been measured then, so this leaves room for errors.
+/// At that point its load has been measured only briefly, so the factor leaves room for errors.
 const OVERSIZED_TIMES: f64 = 1.4;
 /// A node that keeps this multiple of the mean load after all moves needs smaller shards.
 const UNEVEN_TIMES: f64 = 1.25;
@@ -25,19 +34,20 @@ const MAJOR_SHARE_MIN: f64 = 0.3;
 pub(super) const SHARD_CORES_MAX: f64 = 1.0;
 
 /// The reason for a split, if one is needed.
-type Need = Result<Option<String>, Hold>;
+type SplitReason = Result<Option<String>, Hold>;
 
+/// Splits a shard that limits the throughput, at the key that halves its load.
 pub(super) fn by_load(draft: &Draft<'_>, shard: &ShardView) -> Decision {
-    let Some(need) = need(draft, shard)? else {
+    let Some(reason) = split_reason(draft, shard)? else {
         return Ok(None);
     };
 
-    check_whole(draft, shard)?;
-    let (key, percent) = lasting_key(shard, draft.policy)?;
-    Ok(Some(split(SplitPoint::Key(key), format!("{need}; {percent} % are left of the key"))))
+    check_no_whole_keyspace(draft, shard)?;
+    let SplitKey { key, left_percent } = stable_split_key(shard, draft.policy)?;
+    Ok(Some(split(SplitPoint::Key(key), format!("{reason}; {left_percent} % are left of the key"))))
 }
 
-fn need(draft: &Draft<'_>, shard: &ShardView) -> Need {
+fn split_reason(draft: &Draft<'_>, shard: &ShardView) -> SplitReason {
     let policy = draft.policy;
     let Some((leading, here)) = leader(draft, shard) else {
         return Ok(None);
@@ -49,12 +59,17 @@ fn need(draft: &Draft<'_>, shard: &ShardView) -> Need {
         return Ok(None);
     }
 
-    let reason = above_one_core(draft, shard, here)
-        .or_else(|| shard.voters().find_map(|voter| uneven(draft, shard, voter)));
-    if reason.is_some() { Ok(reason) } else { oversized(draft, shard, leading, here) }
+    if let Some(reason) = above_one_core(draft, shard, here) {
+        return Ok(Some(reason));
+    }
+    if let Some(reason) = shard.voters().find_map(|voter| uneven(draft, shard, voter)) {
+        return Ok(Some(reason));
+    }
+    oversized(draft, shard, leading, here)
 }
 
-fn above_threshold(draft: &Draft<'_>, shard: &ShardView) -> Need {
+/// The shard has had at least `split_operations` for `split_sustained`.
+fn above_threshold(draft: &Draft<'_>, shard: &ShardView) -> SplitReason {
     let policy = draft.policy;
     if !shard.is_busy(policy) {
         return Ok(None);
@@ -72,8 +87,9 @@ fn above_threshold(draft: &Draft<'_>, shard: &ShardView) -> Need {
     )))
 }
 
+/// The shard uses more than one core of its leader's node, and that node has free cores.
 fn above_one_core(draft: &Draft<'_>, shard: &ShardView, here: &Forecast<'_>) -> Option<String> {
-    // After a transfer or a copy, the use of the node says little about its present shards.
+    // After a transfer or a copy, the CPU use of the node says little about its present shards.
     let is_steady = shard.led_for >= draft.policy.leader_rest && !here.is_receiving;
     let cores = here.cores_for(draft.load(shard).leader)?;
     if cores <= SHARD_CORES_MAX || !is_steady || !here.node.has_free_processors(draft.policy) {
@@ -83,18 +99,27 @@ fn above_one_core(draft: &Draft<'_>, shard: &ShardView, here: &Forecast<'_>) -> 
 }
 
 /// The shard makes its leader busy, and would do the same to any other node.
-fn oversized(draft: &Draft<'_>, shard: &ShardView, leading: Replica, here: &Forecast<'_>) -> Need {
+fn oversized(draft: &Draft<'_>, shard: &ShardView, leading: Replica, here: &Forecast<'_>) -> SplitReason {
     let operations = draft.load(shard).leader as f64;
     let is_major = operations >= MAJOR_SHARE_MIN * here.operations as f64;
-    let Some(busy) = Busy::of(here.node, draft.policy).filter(|_| is_major) else {
+    let Some(busy) = Busy::of(here.node, draft.policy) else {
         return Ok(None);
     };
+    if !is_major {
+        return Ok(None);
+    }
     check_divisible(draft, shard)?;
 
-    let sizes = free_outlets(draft, shard, leading).into_iter().map(|outlet| outlet.there.size);
-    let max = draft.policy.split_processor_percent.filter(|_| !outlets(draft, shard, leading).is_empty());
-    let largest = sizes.reduce(f64::max).ok_or(Hold::NoFreeNode { busy, max })?;
-    let times = operations / largest.max(here.size) / draft.mean_load(shard).max(1.0);
+    let free_sizes = free_targets(draft, shard, leading).into_iter().map(|target| target.there.size);
+    let Some(largest_size) = free_sizes.reduce(f64::max) else {
+        // The CPU limit is the obstacle only if some node is suitable otherwise.
+        let max =
+            draft.policy.split_processor_percent.filter(|_| !load_targets(draft, shard, leading).is_empty());
+        return Err(Hold::NoFreeNode { busy, max });
+    };
+
+    let load_on_largest_node = operations / largest_size.max(here.size);
+    let times = load_on_largest_node / draft.mean_load(shard).max(1.0);
     if times <= OVERSIZED_TIMES {
         return Ok(None);
     }
@@ -107,9 +132,12 @@ fn uneven(draft: &Draft<'_>, shard: &ShardView, voter: Replica) -> Option<String
     let here = draft.forecasts.get(&voter.node).filter(|here| here.heaviest == operations)?;
     let busy = Busy::of(here.node, draft.policy)?;
 
-    let is_changing =
-        draft.view.operators.values().any(|it| matches!(it.goal, Goal::SplitLoad | Goal::EvenLoad));
-    if is_changing || here.is_receiving || shard.measured_for? < draft.policy.leader_rest {
+    let is_rebalancing = draft
+        .view
+        .operators
+        .values()
+        .any(|operator| matches!(operator.goal, Goal::SplitLoad | Goal::EvenLoad));
+    if is_rebalancing || here.is_receiving || shard.measured_for? < draft.policy.leader_rest {
         return None;
     }
 
@@ -120,43 +148,46 @@ fn uneven(draft: &Draft<'_>, shard: &ShardView, voter: Replica) -> Option<String
     }
 
     let max = target_load_max(draft, shard, here);
-    let takes_half = |outlet: &Outlet<'_, '_>| {
-        outlet.there.is_measured && outlet.there.load_with(outlet.operations / 2) < max
+    let takes_half = |target: &LoadTarget<'_, '_>| {
+        target.there.is_measured && target.there.load_with(target.operations / 2) < max
     };
-    if !free_outlets(draft, shard, voter).iter().any(takes_half) || can_relieve(draft, here) {
+    if !free_targets(draft, shard, voter).iter().any(takes_half) || can_relieve(draft, here) {
         return None;
     }
     Some(format!("{busy} with {times:.1} times the mean load, and none of its shards fits on another node"))
 }
 
-fn free_outlets<'d, 'a>(draft: &'d Draft<'a>, shard: &ShardView, from: Replica) -> Vec<Outlet<'d, 'a>> {
-    let mut outlets = outlets(draft, shard, from);
-    outlets.retain(|outlet| {
-        outlet.there.node.is_free(draft.policy) || draft.policy.split_processor_percent.is_none()
+/// The targets that could do clearly more work; all targets if `split_processor_percent` is turned off.
+fn free_targets<'d, 'a>(draft: &'d Draft<'a>, shard: &ShardView, from: Replica) -> Vec<LoadTarget<'d, 'a>> {
+    let mut targets = load_targets(draft, shard, from);
+    targets.retain(|target| {
+        target.there.node.is_free(draft.policy) || draft.policy.split_processor_percent.is_none()
     });
-    outlets
+    targets
 }
 
 /// The reasons against a split that more nodes would not remove. An administrator should see them first.
 fn check_divisible(draft: &Draft<'_>, shard: &ShardView) -> Result<(), Hold> {
-    check_whole(draft, shard)?;
-    match lasting_key(shard, draft.policy) {
+    check_no_whole_keyspace(draft, shard)?;
+    match stable_split_key(shard, draft.policy) {
         Ok(_) | Err(Hold::Sampling) => Ok(()),
         Err(hold) => Err(hold),
     }
 }
 
-/// Nodes that have not reported the use of their processors count as free.
+/// Nodes that have not reported their CPU use count as free.
 fn check_processors(draft: &Draft<'_>, shard: &ShardView) -> Result<(), Hold> {
     let Some(max) = draft.policy.split_processor_percent else {
         return Ok(());
     };
-    let suitable = draft.view.nodes.values().filter(|node| {
-        let fitness = node.fitness(shard.descriptor.id, draft.policy);
-        fitness.is_ok()
-    });
-    match suitable.map(|node| node.processor_percent.unwrap_or(0)).min() {
-        Some(percent) if percent >= max => Err(Hold::BusyProcessors { percent, max }),
-        Some(_) | None => Ok(()),
+
+    let suitable =
+        draft.view.nodes.values().filter(|node| node.fitness(shard.descriptor.id, draft.policy).is_ok());
+    let lowest_percent = suitable.map(|node| node.processor_percent.unwrap_or(0)).min();
+    if let Some(percent) = lowest_percent
+        && percent >= max
+    {
+        return Err(Hold::BusyProcessors { percent, max });
     }
+    Ok(())
 }
