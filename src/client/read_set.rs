@@ -10,7 +10,7 @@ use quorate_base::types::key::merged;
 use quorate_base::types::request::{Condition, KeyValue, RANGES_MAX, Requirement, Versioned};
 use quorate_base::types::{Key, KeyRange, Timestamp, Value};
 
-/// Most conditions on keys in one write.
+/// The maximum number of conditions on keys in one write.
 const KEYS_MAX: usize = 1_000;
 
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ impl ReadSet {
         self.keys.keys()
     }
 
-    /// Those of them that no scan has covered.
+    /// The keys that were read outside all scanned ranges.
     pub(crate) fn single_keys(&self) -> Vec<Key> {
         self.keys().filter(|key| !self.is_covered(key)).cloned().collect()
     }
@@ -55,17 +55,21 @@ impl ReadSet {
 
     /// The first part of a range that no scan has covered; with `reverse`, the last one.
     pub(crate) fn gap(&self, range: &KeyRange, reverse: bool) -> Option<KeyRange> {
-        let whole = Vec::from_iter((!range.is_empty()).then(|| range.clone()));
-        let gaps = self
-            .ranges
-            .iter()
-            .fold(whole, |gaps, covered| gaps.iter().flat_map(|gap| gap.without(covered)).collect());
+        if range.is_empty() {
+            return None;
+        }
+
+        let mut gaps = vec![range.clone()];
+        for covered in &self.ranges {
+            gaps = gaps.iter().flat_map(|gap| gap.without(covered)).collect();
+        }
         if reverse { gaps.last().cloned() } else { gaps.first().cloned() }
     }
 
-    /// Most keys that a scan of a range must read to notice that they are too many.
-    pub(crate) fn room_in(&self, range: &KeyRange) -> usize {
-        KEYS_MAX.saturating_sub(self.keys().filter(|key| !range.contains(key)).count()) + 1
+    /// The limit for a scan of a range: one key more than still fits, so that `add_range` notices if there are too many.
+    pub(crate) fn scan_limit(&self, range: &KeyRange) -> usize {
+        let keys_outside = self.keys().filter(|key| !range.contains(key)).count();
+        KEYS_MAX.saturating_sub(keys_outside) + 1
     }
 
     pub(crate) fn add_snapshot(&mut self, as_of: Timestamp) {
@@ -84,25 +88,23 @@ impl ReadSet {
     pub(crate) fn add_range(&mut self, range: KeyRange, mut items: Vec<KeyValue>) -> Result<()> {
         items.retain(|item| !self.has(&item.key));
         let ranges = merged(self.ranges.iter().cloned().chain([range]));
-        let too_many = |most: String, advice: &str| {
-            Err(Error::invalid("range", format!("a transaction can read at most {most}; {advice}")))
-        };
+
         if self.keys.len() + items.len() > KEYS_MAX {
             let advice =
                 "give the scan a limit or a smaller range, or keep a counter instead of counting keys";
-            return too_many(format!("{KEYS_MAX} keys"), advice);
+            return Err(limit_exceeded(KEYS_MAX, "keys", advice));
         }
         if ranges.len() > RANGES_MAX {
-            return too_many(
-                format!("{RANGES_MAX} separate ranges"),
-                "scan fewer ranges, or one that covers several",
-            );
+            let advice = "scan fewer ranges, or one that covers several";
+            return Err(limit_exceeded(RANGES_MAX, "separate ranges", advice));
         }
+
         self.keys.extend(items.into_iter().map(|item| (item.key, Some(item.versioned))));
         self.ranges = ranges;
         Ok(())
     }
 
+    /// The conditions of the write: first the keys, then the ranges.
     /// The versions detect changes and deletions, and the ranges detect additions.
     pub(crate) fn requirements(&self) -> Vec<Requirement> {
         let keys = self.keys.iter().map(|(key, found)| {
@@ -111,28 +113,33 @@ impl ReadSet {
         keys.chain(self.ranges.iter().cloned().map(Requirement::NoOtherKeys)).collect()
     }
 
-    /// The subject of the requirement with this number, for a message.
-    pub(crate) fn subject(&self, number: usize) -> String {
-        match self.keys().nth(number) {
-            Some(key) => subject_of(key),
-            None => self
-                .ranges
-                .get(number - self.keys.len())
-                .map_or_else(String::new, |range| format!("range {range}")),
+    /// Names the key or range at this index of `requirements`, for an error message.
+    pub(crate) fn subject(&self, index: usize) -> String {
+        if let Some(key) = self.keys().nth(index) {
+            return describe_key(key);
+        }
+
+        match self.ranges.get(index - self.keys.len()) {
+            Some(range) => format!("range {range}"),
+            None => String::new(),
         }
     }
 
     /// A key that differs from what was read, for a message. `current` has all keys that a second read has found.
     pub(crate) fn outdated(&self, current: &BTreeMap<Key, Versioned>) -> Option<String> {
-        let read = |key: &Key| version_of(self.keys.get(key).and_then(Option::as_ref));
-        self.keys()
-            .chain(current.keys())
-            .find(|key| read(key) != version_of(current.get(*key)))
-            .map(subject_of)
+        let has_changed = |key: &&Key| {
+            let first_read = self.keys.get(*key).and_then(Option::as_ref);
+            version_of(first_read) != version_of(current.get(*key))
+        };
+        self.keys().chain(current.keys()).find(has_changed).map(describe_key)
     }
 }
 
-fn subject_of(key: &Key) -> String {
+fn limit_exceeded(max: usize, unit: &str, advice: &str) -> Error {
+    Error::invalid("range", format!("a transaction can read at most {max} {unit}; {advice}"))
+}
+
+fn describe_key(key: &Key) -> String {
     format!("key {}", key.escape_ascii())
 }
 

@@ -1,7 +1,11 @@
 //! Transactions: a function reads keys and changes them, as if no other write happened in between.
 //!
-//! A transaction takes no locks. The versions that it has read, and the ranges that it has scanned, become conditions of one write. If one of them is no
-//! longer current, the function runs again. So a client that disappears blocks no key.
+//! A transaction takes no locks, so a client that disappears blocks no key. [`Kv::transact`] takes these steps:
+//!
+//! 1. It runs the function. Changes stay in the client, and `read_set.rs` records the versions and ranges that were read.
+//! 2. It sends all changes as one write through `kv.rs`, with those versions and ranges as its conditions. Without
+//!    changes, it checks them with a second read, unless they all came from one consistent snapshot.
+//! 3. If another write has changed one of them, it pauses and begins again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error;
@@ -21,13 +25,15 @@ use crate::kv::Kv;
 use crate::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
 use crate::read_set::ReadSet;
 
-/// The pauses between quick runs of a function double from this one on, up to the next.
+/// The pause between quick runs of a function starts here, and doubles up to `PAUSE_QUICK_MAX`.
 const PAUSE_FIRST: Duration = Duration::from_millis(5);
 const PAUSE_QUICK_MAX: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// Dozens of clients must fit into the pauses of a run that has scanned, after a few conflicts.
+/// After a run that has scanned, each conflict multiplies the pause by this factor. After a few conflicts, the runs of
+/// dozens of clients must fit into one pause.
 const GROWTH_AFTER_SCAN: u32 = 8;
-/// A pause takes the same share of the remaining time as that has of this time.
+/// Limits a long pause to `left * (left / HURRY_SCALE)`, where `left` is the time until the deadline.
+/// See `pause_after` for the reason.
 const HURRY_SCALE: Duration = Duration::from_secs(40);
 /// A transaction with a scan is starving if it has run this often, and has less than this time left.
 const STARVING_RUNS: u32 = 8;
@@ -42,7 +48,7 @@ pub type FunctionError = Box<dyn error::Error + Send + Sync>;
 /// Why a transaction has no result.
 #[derive(Debug, thiserror::Error)]
 pub enum TransactionError {
-    /// A request failed. Only if [`Error::effect`] is unknown, the transaction may have been applied.
+    /// A request failed. The transaction may have been applied only if [`Error::effect`] is unknown.
     #[error(transparent)]
     Request(#[from] Error),
     /// The function returned this error, and what it had read was current. Nothing was changed.
@@ -74,15 +80,16 @@ struct Run {
     read: ReadSet,
     changes: BTreeMap<Key, Operation>,
     /// A read has failed, so the function could not do its work.
-    has_failed: bool,
+    has_failed_read: bool,
 }
 
 /// How a run ended.
-enum Ended {
-    /// It was applied, with this version and these new numbers.
-    Done(Timestamp, BTreeMap<Key, i64>),
-    /// Another write has changed this key or range since it was read. Nothing was changed.
-    Outdated(String),
+enum RunOutcome<T> {
+    Committed(Committed<T>),
+    /// Another write has changed `subject`, such as a key or a range, since it was read. Nothing was changed.
+    Conflict {
+        subject: String,
+    },
 }
 
 impl Transaction {
@@ -102,16 +109,21 @@ impl Transaction {
             let run = self.run.locked();
             keys.iter().filter(|key| !run.is_known(key)).cloned().collect()
         };
+
         if !unread.is_empty() {
-            let found = self.kv.batch_get(unread.clone(), reading_until(self.until)).await;
+            let batch = self.kv.batch_get(unread.clone(), read_options_until(self.until)).await;
             let mut run = self.run.locked();
-            run.has_failed |= found.is_err();
-            let found = found?;
-            found.answered.iter().for_each(|answered| run.read.add_snapshot(answered.as_of));
-            for (key, found) in unread.into_iter().zip(found.found) {
+            run.has_failed_read |= batch.is_err();
+            let batch = batch?;
+
+            for answered in &batch.answered {
+                run.read.add_snapshot(answered.as_of);
+            }
+            for (key, found) in unread.into_iter().zip(batch.found) {
                 run.read.add_key(key, found);
             }
         }
+
         let run = self.run.locked();
         keys.iter().map(|key| run.value(key)).collect()
     }
@@ -126,27 +138,37 @@ impl Transaction {
     /// [`Error::Invalid`] in a hash keyspace, and if the transaction would have read more than 1,000 keys or 16 separate ranges.
     pub async fn scan(&self, scan: ScanOptions) -> Result<Vec<(Key, Value)>> {
         let limit = scan.limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
+
+        // Each key is read only once, so fetch only the gaps that earlier scans have left. Keys that the function has
+        // deleted do not count toward the limit, so one gap can take several reads.
         loop {
             let (gap, wanted) = {
                 let run = self.run.locked();
                 let gap = run.read.gap(&scan.range, scan.reverse);
-                let keys = run.keys_in(&before(&scan, gap.as_ref()), scan.reverse, limit);
-                match gap.filter(|_| keys.len() < limit) {
-                    Some(gap) => (gap.clone(), run.read.room_in(&gap).min(limit - keys.len())),
-                    None => return keys.into_iter().map(|key| run.pair(key, scan.keys_only)).collect(),
+                let keys = run.keys_in(&range_before_gap(&scan, gap.as_ref()), scan.reverse, limit);
+                match gap {
+                    Some(gap) if keys.len() < limit => {
+                        let wanted = run.read.scan_limit(&gap).min(limit - keys.len());
+                        (gap, wanted)
+                    }
+                    _ => return keys.into_iter().map(|key| run.pair(key, scan.keys_only)).collect(),
                 }
             };
+
             let read = self.read_range(ScanOptions { range: gap, ..scan.clone() }, wanted).await;
-            self.run.locked().has_failed |= read.is_err();
+            self.run.locked().has_failed_read |= read.is_err();
             read?;
         }
     }
 
     /// Reads up to `wanted` keys of a range that was not read yet. Always with values, which a later get may need.
     async fn read_range(&self, scan: ScanOptions, wanted: usize) -> Result<()> {
-        let (mut covered, reverse, options) = (scan.range.clone(), scan.reverse, reading_until(self.until));
+        let mut covered = scan.range.clone();
+        let reverse = scan.reverse;
+        let options = read_options_until(self.until);
         let mut pages =
             self.kv.scan(ScanOptions { limit: Some(wanted as u64), keys_only: false, options, ..scan });
+
         let mut items: Vec<KeyValue> = Vec::new();
         while let Some(page) = pages.try_next().await? {
             if page.unordered.is_some() {
@@ -157,10 +179,16 @@ impl Transaction {
             self.run.locked().read.add_snapshot(page.as_of);
             items.extend(page.items);
         }
-        match items.last().filter(|_| items.len() >= wanted) {
-            Some(last) if reverse => covered.start = last.key.clone(),
-            Some(last) => covered.end = KeyRange::of_key(&last.key).end,
-            None => {}
+
+        // A scan that has reached its limit says nothing about the range beyond its last key.
+        if items.len() >= wanted
+            && let Some(last) = items.last()
+        {
+            if reverse {
+                covered.start = last.key.clone();
+            } else {
+                covered.end = KeyRange::of_key(&last.key).end;
+            }
         }
         self.run.locked().read.add_range(covered, items)
     }
@@ -193,12 +221,14 @@ impl Transaction {
     pub fn add(&self, key: impl AsRef<[u8]>, amount: i64) -> Result<()> {
         let key = Key::copy_from_slice(key.as_ref());
         let mut run = self.run.locked();
+
         let change = match run.changes.get(&key) {
             None => Operation::Add { key: key.clone(), amount },
             Some(Operation::Add { amount: earlier, .. }) => {
-                let amount = earlier.checked_add(amount);
-                let too_much = || Error::NoSum { key: key.clone(), reason: NoSum::OutOfRange };
-                Operation::Add { key: key.clone(), amount: amount.ok_or_else(too_much)? }
+                let Some(amount) = earlier.checked_add(amount) else {
+                    return Err(Error::NoSum { key, reason: NoSum::OutOfRange });
+                };
+                Operation::Add { key: key.clone(), amount }
             }
             Some(Operation::Put { value, .. }) => {
                 Operation::Put { key: key.clone(), value: sum(&key, Some(value), amount)? }
@@ -210,17 +240,20 @@ impl Transaction {
                 Operation::Put { key: key.clone(), value: sum(&key, None, amount)? }
             }
         };
+
         run.changes.insert(key, change);
         Ok(())
     }
 }
 
 impl Run {
+    /// Whether the value of a key is known without a request. An addition still needs the stored number.
     fn is_known(&self, key: &Key) -> bool {
         let is_replaced = |change: &Operation| !matches!(change, Operation::Add { .. });
         self.changes.get(key).is_some_and(is_replaced) || self.read.has(key)
     }
 
+    /// The value that the function sees: what it has read, with its own change applied.
     fn value(&self, key: &Key) -> Result<Option<Value>> {
         let read = self.read.value(key);
         Ok(match self.changes.get(key) {
@@ -233,72 +266,87 @@ impl Run {
 
     /// The first keys that exist for the function, in a range that was read.
     fn keys_in(&self, range: &KeyRange, reverse: bool, limit: usize) -> Vec<&Key> {
-        let exists = |key: &&Key| {
-            self.changes.get(*key).map_or(self.read.value(key).is_some(), Operation::leaves_value)
+        let exists = |key: &&Key| match self.changes.get(*key) {
+            Some(change) => change.leaves_value(),
+            None => self.read.value(key).is_some(),
         };
-        let keys = self.read.keys().chain(self.changes.keys()).filter(|key| range.contains(key));
-        let keys = keys.filter(exists).collect::<BTreeSet<_>>().into_iter();
+        let candidates = self.read.keys().chain(self.changes.keys());
+        let sorted: BTreeSet<&Key> = candidates.filter(|key| range.contains(key)).filter(exists).collect();
+
+        let keys = sorted.into_iter();
         if reverse { keys.rev().take(limit).collect() } else { keys.take(limit).collect() }
     }
 
     fn pair(&self, key: &Key, keys_only: bool) -> Result<(Key, Value)> {
-        Ok((key.clone(), if keys_only { None } else { self.value(key)? }.unwrap_or_default()))
+        let value = if keys_only { None } else { self.value(key)? };
+        Ok((key.clone(), value.unwrap_or_default()))
     }
 
-    /// Ends a run with what its function has returned. The inner error names what another write has changed meanwhile.
+    /// Ends a run with what its function has returned.
     async fn end<T>(
         self,
         returned: Result<T, FunctionError>,
         kv: &Kv,
         until: Instant,
-    ) -> Result<Result<Committed<T>, String>, TransactionError> {
-        match returned {
-            Ok(returned) => Ok(match self.commit(kv, until).await? {
-                Ended::Done(version, numbers) => Ok(Committed { returned, version, numbers }),
-                Ended::Outdated(subject) => Err(subject),
-            }),
-            Err(error) if self.has_failed => Err(error_of(error)),
-            // An outdated value may have caused the error.
-            Err(error) => self.first_outdated(kv, until).await?.map(Err).ok_or_else(|| error_of(error)),
+    ) -> Result<RunOutcome<T>, TransactionError> {
+        let error = match returned {
+            Ok(returned) => return Ok(self.commit(returned, kv, until).await?),
+            Err(error) => error,
+        };
+        if self.has_failed_read {
+            return Err(classify_error(error));
+        }
+
+        // An outdated value may have caused the error.
+        match self.first_outdated(kv, until).await? {
+            Some(subject) => Ok(RunOutcome::Conflict { subject }),
+            None => Err(classify_error(error)),
         }
     }
 
     /// Applies the changes if everything that was read is current.
-    async fn commit(self, kv: &Kv, until: Instant) -> Result<Ended> {
+    async fn commit<T>(self, returned: T, kv: &Kv, until: Instant) -> Result<RunOutcome<T>> {
         if self.changes.is_empty() {
-            let outdated = self.first_outdated(kv, until).await?;
-            let unchanged = Ended::Done(Timestamp::ZERO, BTreeMap::new());
-            return Ok(outdated.map_or(unchanged, Ended::Outdated));
+            if let Some(subject) = self.first_outdated(kv, until).await? {
+                return Ok(RunOutcome::Conflict { subject });
+            }
+            let unchanged = Committed { returned, version: Timestamp::ZERO, numbers: BTreeMap::new() };
+            return Ok(RunOutcome::Committed(unchanged));
         }
+
         let left = until.saturating_duration_since(Instant::now());
         let options = WriteOptions { id: None, deadline: Some(left.max(WRITE_TIME_MIN)) };
         // Sorted by key, so that competing transactions begin in the same shard and one of them succeeds.
         let operations: Vec<Mutation> = self.changes.into_values().map(Mutation::from).collect();
-        let added = operations.iter().filter(|change| change.adds());
-        let added: Vec<Key> = added.map(|change| change.key().clone()).collect();
+        let additions = operations.iter().filter(|change| change.adds());
+        let number_keys: Vec<Key> = additions.map(|change| change.key().clone()).collect();
+
         let (written, numbers) = kv.mutate(self.read.requirements(), operations, options).await?;
         match written.outcome {
             Outcome::Done { version, .. } => {
-                Ok(Ended::Done(version, added.into_iter().zip(numbers).collect()))
+                let numbers = number_keys.into_iter().zip(numbers).collect();
+                Ok(RunOutcome::Committed(Committed { returned, version, numbers }))
             }
             Outcome::ConditionFailed { condition, .. } => {
-                Ok(Ended::Outdated(self.read.subject(condition as usize)))
+                Ok(RunOutcome::Conflict { subject: self.read.subject(condition as usize) })
             }
         }
     }
 
-    /// What another write has changed since it was read. One consistent snapshot needs no check.
+    /// Names the first key that another write has changed since it was read. One consistent snapshot needs no check.
     async fn first_outdated(&self, kv: &Kv, until: Instant) -> Result<Option<String>> {
         if self.read.snapshots <= 1 {
             return Ok(None);
         }
+
         // A read of keys is atomic, but a scan reads each shard at another moment unless it has a timestamp.
         let read = if self.read.ranges().is_empty() {
             ReadKind::Linearizable
         } else {
             ReadKind::At(self.read.newest)
         };
-        match self.read_again(kv, ReadOptions { read, ..reading_until(until) }).await {
+
+        match self.read_again(kv, ReadOptions { read, ..read_options_until(until) }).await {
             Ok(current) => Ok(self.read.outdated(&current)),
             // All shards were idle for so long that the next write has ended the history of that timestamp.
             Err(error) if error.is_history_lost() => Ok(Some("a shard".to_owned())),
@@ -306,15 +354,20 @@ impl Run {
         }
     }
 
-    /// The existing keys among all that was read. Ends early in a range that has more keys than before.
+    /// Reads all keys and ranges of the read set again, and returns the keys that exist.
     async fn read_again(&self, kv: &Kv, options: ReadOptions) -> Result<BTreeMap<Key, Versioned>> {
-        let (keys, mut current) = (self.read.single_keys(), BTreeMap::new());
+        let mut current = BTreeMap::new();
+
+        let keys = self.read.single_keys();
         if !keys.is_empty() {
             let found = kv.batch_get(keys.clone(), options).await?.found;
             current.extend(keys.into_iter().zip(found).filter_map(|(key, found)| Some((key, found?))));
         }
+
         for range in self.read.ranges() {
-            let limit = Some(self.read.keys().filter(|key| range.contains(key)).count() as u64 + 1);
+            // One key more than before already proves that the range has changed.
+            let known_keys = self.read.keys().filter(|key| range.contains(key)).count();
+            let limit = Some(known_keys as u64 + 1);
             let mut pages =
                 kv.scan(ScanOptions { limit, keys_only: true, options, ..ScanOptions::of(range.clone()) });
             while let Some(page) = pages.try_next().await? {
@@ -325,13 +378,14 @@ impl Run {
     }
 }
 
-/// The part of a scan's range that comes before a gap.
-fn before(scan: &ScanOptions, gap: Option<&KeyRange>) -> KeyRange {
+/// The part of a scan's range that comes before a gap, in the direction of the scan.
+fn range_before_gap(scan: &ScanOptions, gap: Option<&KeyRange>) -> KeyRange {
     let KeyRange { start, end } = scan.range.clone();
     match gap {
         None => KeyRange { start, end },
         Some(gap) if !scan.reverse => KeyRange { start, end: Some(gap.start.clone()) },
-        Some(KeyRange { end: Some(behind), .. }) => KeyRange { start: behind.clone(), end },
+        Some(KeyRange { end: Some(gap_end), .. }) => KeyRange { start: gap_end.clone(), end },
+        // A reverse scan begins inside a gap that has no end, so the part is empty.
         Some(_) => KeyRange { end: Some(start.clone()), start },
     }
 }
@@ -364,26 +418,34 @@ impl Kv {
         F: Future<Output = Result<T, FunctionError>>,
     {
         let until = Instant::now() + self.sender().deadline();
-        let (mut runs, mut last_conflict) = (0, None);
+        let mut runs = 0;
+        let mut last_conflict = None;
+
         loop {
             let began = Instant::now();
-            let (run, is_short) = (Arc::<Mutex<Run>>::default(), began + WRITE_TIME_MIN > until);
+            let is_near_deadline = began + WRITE_TIME_MIN > until;
+            let run = Arc::<Mutex<Run>>::default();
             let returned = function(Transaction { kv: self.clone(), until, run: Arc::clone(&run) }).await;
             let run = std::mem::take(&mut *run.locked());
             let has_scanned = !run.read.ranges().is_empty();
-            let outdated = match (run.end(returned, self, until).await, last_conflict) {
-                (Ok(Ok(committed)), _) => return Ok(committed),
-                (Ok(Err(outdated)), _) => outdated,
-                // The conflicts have left this run too little time.
-                (Err(TransactionError::Request(Error::Timeout { .. })), Some(conflict)) if is_short => {
+
+            let subject = match (run.end(returned, self, until).await, last_conflict) {
+                (Ok(RunOutcome::Committed(committed)), _) => return Ok(committed),
+                (Ok(RunOutcome::Conflict { subject }), _) => subject,
+                // The conflicts have left this run too little time, so report them as the cause.
+                (Err(TransactionError::Request(Error::Timeout { .. })), Some(conflict))
+                    if is_near_deadline =>
+                {
                     return Err(TransactionError::Request(conflict));
                 }
                 (Err(error), _) => return Err(error),
             };
+
             runs += 1;
             let reason = format!("other writes have changed it in each of {runs} runs; nothing was changed");
-            let (conflict, left) =
-                (Error::unavailable(outdated, reason), until.saturating_duration_since(Instant::now()));
+            let conflict = Error::unavailable(subject, reason);
+
+            let left = until.saturating_duration_since(Instant::now());
             let pause = pause_after(runs, began.elapsed(), has_scanned, left, self.sender().ids().jitter());
             if pause >= left {
                 return Err(conflict.into());
@@ -395,25 +457,28 @@ impl Kv {
 }
 
 /// The function may have returned the error of a request, or another one.
-fn error_of(error: FunctionError) -> TransactionError {
+fn classify_error(error: FunctionError) -> TransactionError {
     match error.downcast::<Error>() {
         Ok(error) => TransactionError::Request(*error),
         Err(error) => TransactionError::Function(error),
     }
 }
 
-/// The pause after a conflict, in a run that `took` so long. Runs that fail delay the one that succeeds, most of all with a
-/// range. So pauses are multiples of a run. They shrink toward the deadline: the transactions that have waited longest then
-/// try most often. The jitter reduces them by up to half, so that competing transactions do not meet again.
+/// The pause after a conflict. `took` is the duration of the last run, and `left` the time until the deadline.
+///
+/// - Failing runs delay the run that succeeds, most of all if they have scanned. So a pause is a multiple of `took`.
+/// - Pauses shrink toward the deadline, so that the transactions that have waited longest try most often.
+/// - The jitter reduces a pause by up to half, so that competing transactions do not collide again.
 fn pause_after(runs: u32, took: Duration, has_scanned: bool, left: Duration, jitter: f64) -> Duration {
     // A run that begins directly after a conflict is just behind the next run of the winner, and nearly always loses. One that
     // begins during the commit of the winner waits for it, and is then ahead. So the pause is a random part of a run.
     if has_scanned && runs >= STARVING_RUNS && left < STARVING_LEFT {
         return PAUSE_STARVING + took.min(PAUSE_QUICK_MAX).mul_f64(jitter);
     }
+
     let factor = if has_scanned { GROWTH_AFTER_SCAN.saturating_pow(runs - 1) } else { runs };
-    let hurried = left.mul_f64(left.div_duration_f64(HURRY_SCALE).min(1.0));
-    let long = took.saturating_mul(factor).min(PAUSE_MAX).min(hurried);
+    let deadline_limit = left.mul_f64(left.div_duration_f64(HURRY_SCALE).min(1.0));
+    let long = took.saturating_mul(factor).min(PAUSE_MAX).min(deadline_limit);
     let quick = PAUSE_FIRST.saturating_mul(1 << (runs - 1).min(10)).min(PAUSE_QUICK_MAX);
     long.max(quick).mul_f64(1.0 - jitter / 2.0)
 }
@@ -424,7 +489,7 @@ fn sum(key: &Key, value: Option<&Value>, amount: i64) -> Result<Value> {
     Ok(sum.to_string().into())
 }
 
-fn reading_until(until: Instant) -> ReadOptions {
+fn read_options_until(until: Instant) -> ReadOptions {
     let deadline = Some(until.saturating_duration_since(Instant::now()));
     ReadOptions { deadline, ..ReadOptions::default() }
 }

@@ -4,6 +4,14 @@
 //! all its versions were returned, and reads on from there, at any replica. So shards do not wait for each other. After a
 //! failure, a split or a merge, no version is missing or returned again.
 //!
+//! A watch starts in `kv.rs`, and sends its requests through a [`Source`]. Each part takes these steps:
+//!
+//! 1. It asks where its shard ends. The keys beyond become a new part.
+//! 2. It asks the leader for a timestamp at which to begin.
+//! 3. It asks for the versions after its timestamp, again and again.
+//!
+//! If the watch begins with the current keys, a scan replaces the first two steps.
+//!
 //! The rules:
 //!
 //! - **A part begins at a timestamp that its leader has confirmed, or at the requested one if that is lower.** A leader
@@ -14,7 +22,7 @@
 //! - **A watch from now on returns nothing until all parts have begun.** Otherwise a write could follow a returned change
 //!   and still be before the beginning of its part.
 //!
-//! Clients and nodes use the same loop: a node for its own clients that are not written in Rust.
+//! Clients and nodes use the same loop: a node runs it for clients that are not written in Rust.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -37,14 +45,15 @@ use quorate_base::types::{Key, KeyRange, Timestamp};
 pub const PROGRESS_DEFAULT: Duration = Duration::from_secs(60);
 /// Longest wait of a node for a version. After that, the request is sent again.
 const WAIT_MAX: Duration = Duration::from_secs(20);
-/// How long errors that can pass are not reported.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// How long a part retries after transient errors before it reports one.
+const REPORT_ERROR_AFTER: Duration = Duration::from_secs(10);
 /// Shortest wait of a node for a version, while the resolved timestamp is needed soon.
 const WAIT_MIN: Duration = Duration::from_millis(20);
 /// The lowest [`WatchShard::age_max`] that nodes accept.
 const AGE_MIN: Duration = Duration::from_millis(100);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// The current keys of a shard are read at one timestamp for this time. Its history must reach back to it afterwards.
+/// The current keys of a shard are read at one timestamp for at most this time, because the history of the
+/// shard must still reach back to that timestamp afterwards.
 const SNAPSHOT_MAX: Duration = Duration::from_secs(60);
 const PAGE_KEYS: u32 = 1_000;
 const PAGE_BYTES: u32 = 1024 * 1024;
@@ -119,7 +128,7 @@ pub fn start_resolving(
         source: source.for_one_watch().unwrap_or(source),
         progress: options.progress,
         resolve,
-        running: FuturesUnordered::new(),
+        in_flight: FuturesUnordered::new(),
         parts: BTreeMap::new(),
         last_number: 0,
         held: (options.start == WatchStart::Now).then(Vec::new),
@@ -127,25 +136,30 @@ pub fn start_resolving(
         highest: Timestamp::ZERO,
         goal: Some(Goal::now(Timestamp::ZERO)),
         resolved: Timestamp::ZERO,
-        progressed: None,
+        last_progress: None,
     };
+
     for range in disjoint(options.ranges) {
         let state = match options.start {
-            WatchStart::Current => State::Scan(Scanned::starting_at(Key::new(), false)),
-            WatchStart::Now => State::first(&range, Timestamp::MAX),
-            WatchStart::After(after) => State::first(&range, after),
+            WatchStart::Current => PartState::Scan(ScanCursor::starting_at(Key::new(), false)),
+            WatchStart::Now => PartState::first(&range, Timestamp::MAX),
+            WatchStart::After(after) => PartState::first(&range, after),
         };
-        watch.run(Part { range, keys: KeyRange::ALL, state, failing: None }, Duration::ZERO);
+        watch.start_request(Part { range, keys: KeyRange::ALL, state, failing_since: None }, Duration::ZERO);
     }
+
     stream::unfold(watch, |mut watch| async { Some((watch.next().await?, watch)) }).boxed()
 }
 
-/// The same keys, each in one range only.
+/// Merges overlapping ranges and drops empty ones, so that no key is watched twice.
 fn disjoint(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
     ranges.sort_by(|one, other| one.start.cmp(&other.start));
+
     let mut disjoint: Vec<KeyRange> = Vec::new();
     for range in ranges.into_iter().filter(|range| !range.is_empty()) {
-        match disjoint.last_mut().filter(|last| last.end.as_ref().is_none_or(|end| *end > range.start)) {
+        let overlapping =
+            disjoint.last_mut().filter(|last| last.end.as_ref().is_none_or(|end| *end > range.start));
+        match overlapping {
             Some(last) if last.covers(&range) => {}
             Some(last) => last.end = range.end,
             None => disjoint.push(range),
@@ -161,52 +175,54 @@ struct Part {
     range: KeyRange,
     /// See [`WatchShard::part`].
     keys: KeyRange,
-    state: State,
-    /// Since when its requests fail.
-    failing: Option<Instant>,
+    state: PartState,
+    /// The time of the first failure since the last success or reported error.
+    failing_since: Option<Instant>,
 }
 
+/// What the next request of a part does.
 #[derive(Debug, Clone)]
-enum State {
-    /// Asks where the shard ends, which needs no leader. So the next shards do not begin later because this one has none.
-    /// The timestamp is that of [`State::Begin`].
+enum PartState {
+    /// Asks where the shard ends, which needs no leader. So a shard without a leader does not delay the next shards.
+    /// The timestamp is passed on to [`PartState::Begin`].
     Divide(Timestamp),
     /// Asks for a confirmed timestamp. The part begins there, or at this one if that is lower.
     Begin(Timestamp),
     /// Reads the current keys.
-    Scan(Scanned),
+    Scan(ScanCursor),
     /// Begins after this timestamp. It is not returned as resolved: in an idle shard, the next write removes its history.
     Begun(Timestamp),
     /// All versions up to this timestamp were returned.
-    WatchShard(Timestamp),
+    Follow(Timestamp),
 }
 
-impl State {
-    fn first(range: &KeyRange, most: Timestamp) -> State {
-        if range.is_of_key() { State::Begin(most) } else { State::Divide(most) }
+impl PartState {
+    /// The state of a new part that begins at `latest` or earlier. A single key cannot span shards.
+    fn first(range: &KeyRange, latest: Timestamp) -> PartState {
+        if range.is_of_key() { PartState::Begin(latest) } else { PartState::Divide(latest) }
     }
 
     fn resolved(&self) -> Option<Timestamp> {
         match self {
-            State::WatchShard(at) => Some(*at),
-            State::Divide(_) | State::Begin(_) | State::Scan(_) | State::Begun(_) => None,
+            PartState::Follow(at) => Some(*at),
+            PartState::Divide(_) | PartState::Begin(_) | PartState::Scan(_) | PartState::Begun(_) => None,
         }
     }
 }
 
 /// How far the current keys of a part were read.
 #[derive(Debug, Clone)]
-struct Scanned {
+struct ScanCursor {
     next: Key,
-    /// With the time of its first page.
+    /// The snapshot that the scan continues, and the time at which its first page was requested.
     snapshot: Option<(ConsistentSnapshot, Instant)>,
     /// The scan returns buckets instead of ordered keys.
     is_hash: bool,
 }
 
-impl Scanned {
-    fn starting_at(next: Key, is_hash: bool) -> Scanned {
-        Scanned { next, snapshot: None, is_hash }
+impl ScanCursor {
+    fn starting_at(next: Key, is_hash: bool) -> ScanCursor {
+        ScanCursor { next, snapshot: None, is_hash }
     }
 }
 
@@ -223,10 +239,10 @@ impl Goal {
     }
 }
 
-/// What the answer to a request of a part means.
-struct Step {
+/// The result of one request of a part.
+struct PartUpdate {
     changes: Vec<KeyVersion>,
-    /// The parts that take the place of the one before.
+    /// The parts that replace the part that sent the request.
     parts: Vec<Part>,
 }
 
@@ -235,7 +251,7 @@ struct Watch {
     progress: Duration,
     resolve: Resolve,
     /// One request for each of the `parts`, with its number.
-    running: FuturesUnordered<BoxFuture<'static, (u64, Result<Step>)>>,
+    in_flight: FuturesUnordered<BoxFuture<'static, (u64, Result<PartUpdate>)>>,
     parts: BTreeMap<u64, Part>,
     last_number: u64,
     /// The parts that have begun and wait for the others. `None`: parts do not wait.
@@ -245,37 +261,41 @@ struct Watch {
     /// The highest version that was returned.
     highest: Timestamp,
     goal: Option<Goal>,
+    /// The last resolved timestamp that was returned.
     resolved: Timestamp,
     /// When the last resolved timestamp was returned.
-    progressed: Option<Instant>,
+    last_progress: Option<Instant>,
 }
 
 impl Watch {
-    /// `None` after an error that cannot pass.
+    /// Waits for the next batch. `None` after a permanent error.
     async fn next(&mut self) -> Option<Result<WatchBatch>> {
         loop {
-            let (number, step) = self.running.next().await?;
+            let (number, update) = self.in_flight.next().await?;
             let part = self.parts.remove(&number).expect("each request belongs to a part");
-            let Step { changes, parts } = match step {
-                Ok(step) => step,
-                Err(error) => match self.failed(part, error) {
+            let PartUpdate { changes, parts } = match update {
+                Ok(update) => update,
+                Err(error) => match self.handle_failure(part, error) {
                     Some(error) => return Some(Err(error)),
                     None => continue,
                 },
             };
+
             self.add(parts);
             self.highest = changes.iter().map(|change| change.version).fold(self.highest, Timestamp::max);
             let resolved = self.newly_resolved(!changes.is_empty());
             self.maybe_hurry();
+
             if !changes.is_empty() || resolved.is_some() {
                 return Some(Ok(WatchBatch { changes, resolved }));
             }
         }
     }
 
+    /// Sends the next request of each part, unless the part must wait until all others have begun.
     fn add(&mut self, parts: Vec<Part>) {
         for part in parts {
-            if let State::Begun(at) = part.state
+            if let PartState::Begun(at) = part.state
                 && !is_injected("watch-without-one-start")
             {
                 self.start = self.start.max(at);
@@ -284,70 +304,97 @@ impl Watch {
                     continue;
                 }
             }
-            self.run(part, Duration::ZERO);
+            self.start_request(part, Duration::ZERO);
         }
-        let released = self.held.take_if(|_| self.parts.is_empty());
-        released.into_iter().flatten().for_each(|part| self.run(part, Duration::ZERO));
+
+        // Held parts are not in `self.parts`, so it is empty when all parts have begun.
+        if self.parts.is_empty()
+            && let Some(held) = self.held.take()
+        {
+            for part in held {
+                self.start_request(part, Duration::ZERO);
+            }
+        }
     }
 
-    fn run(&mut self, part: Part, pause: Duration) {
+    fn start_request(&mut self, part: Part, pause: Duration) {
         self.last_number += 1;
-        let (number, reader) = (self.last_number, self.reader_of(&part));
+        let number = self.last_number;
+        let reader = self.reader_for(&part);
         self.parts.insert(number, part.clone());
-        let step = async move {
+
+        let request = async move {
             if !pause.is_zero() {
                 sleep(pause).await;
             }
-            (number, reader.step(&part).await)
+            (number, reader.advance(&part).await)
         };
-        self.running.push(step.boxed());
+        self.in_flight.push(request.boxed());
     }
 
-    /// While there is a goal, parts wait briefly, and those below it ask for a recent timestamp. The waits grow, because a
-    /// clock that is far ahead can make the goal unreachable for a long time.
-    fn reader_of(&self, part: &Part) -> Reader {
-        let (source, progress) = (Arc::clone(&self.source), self.progress);
+    /// While there is a goal, parts wait briefly, and parts below the goal ask for a recent timestamp. The waits grow,
+    /// because a clock that is far ahead can make the goal unreachable for a long time.
+    fn reader_for(&self, part: &Part) -> Reader {
+        let source = Arc::clone(&self.source);
+        let progress = self.progress;
         let Some(goal) = self.goal else {
             return Reader { source, wait: progress, age_max: progress };
         };
+
         let wait = (goal.since.elapsed() / 2).max(WAIT_MIN).min(progress);
-        let is_behind =
-            matches!(part.state, State::Begun(at) | State::WatchShard(at) if at < goal.at.max(self.start));
-        Reader { source, wait, age_max: if is_behind { wait.max(AGE_MIN) } else { progress } }
+        let target = goal.at.max(self.start);
+        let is_behind = matches!(part.state, PartState::Begun(at) | PartState::Follow(at) if at < target);
+        let age_max = if is_behind { wait.max(AGE_MIN) } else { progress };
+        Reader { source, wait, age_max }
     }
 
     /// Makes the returned changes the next goal, if they are to be resolved promptly. The waiting requests are sent again.
     fn maybe_hurry(&mut self) {
         if self.resolve == Resolve::Promptly && self.goal.is_none() && self.highest > self.resolved {
             self.goal = Some(Goal::now(self.highest));
-            self.running.clear();
-            mem::take(&mut self.parts).into_values().for_each(|part| self.run(part, Duration::ZERO));
+            self.in_flight.clear();
+            for part in mem::take(&mut self.parts).into_values() {
+                self.start_request(part, Duration::ZERO);
+            }
         }
     }
 
     /// Repeats the request of a part, or ends the watch. Returns the error if the caller must know it.
-    fn failed(&mut self, part: Part, error: Error) -> Option<Error> {
+    fn handle_failure(&mut self, part: Part, error: Error) -> Option<Error> {
         if matches!(error.advice(), Advice::Fix | Advice::Stop) {
-            self.running.clear();
+            self.in_flight.clear();
             return Some(error);
         }
-        let since = part.failing.unwrap_or_else(Instant::now);
-        let is_reported = since.elapsed() >= PATIENCE;
-        self.run(Part { failing: (!is_reported).then_some(since), ..part }, RETRY_PAUSE);
-        is_reported.then_some(error)
+
+        let since = part.failing_since.unwrap_or_else(Instant::now);
+        if since.elapsed() < REPORT_ERROR_AFTER {
+            self.start_request(Part { failing_since: Some(since), ..part }, RETRY_PAUSE);
+            return None;
+        }
+
+        self.start_request(Part { failing_since: None, ..part }, RETRY_PAUSE);
+        Some(error)
     }
 
     /// The timestamp up to which all parts are complete, if it has risen. Without changes or a goal, it is returned from time
     /// to time only: each idle shard would cause a message otherwise.
     fn newly_resolved(&mut self, has_changes: bool) -> Option<Timestamp> {
-        let is_time = self.progressed.is_none_or(|last| last.elapsed() >= self.progress);
-        if !has_changes && !is_time && self.goal.is_none() {
+        let is_due = self.last_progress.is_none_or(|last| last.elapsed() >= self.progress);
+        if !has_changes && !is_due && self.goal.is_none() {
             return None;
         }
-        let lowest = self.parts.values().map(|part| part.state.resolved()).min().flatten();
-        let resolved = lowest.filter(|at| *at > self.resolved && *at >= self.start)?;
-        self.goal.take_if(|goal| resolved >= goal.at);
-        (self.resolved, self.progressed) = (resolved, Some(Instant::now()));
+
+        // `None` is the minimum, so one part without a resolved timestamp holds back the whole watch.
+        let resolved = self.parts.values().map(|part| part.state.resolved()).min().flatten()?;
+        if resolved <= self.resolved || resolved < self.start {
+            return None;
+        }
+
+        if self.goal.is_some_and(|goal| resolved >= goal.at) {
+            self.goal = None;
+        }
+        self.resolved = resolved;
+        self.last_progress = Some(Instant::now());
         Some(resolved)
     }
 }
@@ -362,14 +409,15 @@ struct Reader {
 }
 
 impl Reader {
-    async fn step(&self, part: &Part) -> Result<Step> {
+    async fn advance(&self, part: &Part) -> Result<PartUpdate> {
         let (after, wait) = match &part.state {
-            State::Scan(scanned) => return self.scan(part, scanned).await,
-            State::Divide(_) => (Some(Timestamp::MAX), Duration::ZERO),
-            State::Begin(_) => (None, Duration::ZERO),
-            State::Begun(after) => (Some(*after), Duration::ZERO),
-            State::WatchShard(after) => (Some(*after), self.wait.min(WAIT_MAX)),
+            PartState::Scan(cursor) => return self.scan(part, cursor).await,
+            PartState::Divide(_) => (Some(Timestamp::MAX), Duration::ZERO),
+            PartState::Begin(_) => (None, Duration::ZERO),
+            PartState::Begun(after) => (Some(*after), Duration::ZERO),
+            PartState::Follow(after) => (Some(*after), self.wait.min(WAIT_MAX)),
         };
+
         let follow = WatchShard {
             range: part.range.clone(),
             part: part.keys.clone(),
@@ -379,17 +427,55 @@ impl Reader {
         };
         let (request, answer_of) = KeyRequest::watch_shard(follow).split();
         let WatchedShard { versions, up_to, end } = answer_of(self.source.ask(request, None).await?)?;
+
         let next = match part.state {
-            State::Divide(most) => State::Begin(most),
-            State::Begin(most) => State::Begun(up_to.min(most)),
-            State::Scan(_) | State::Begun(_) | State::WatchShard(_) => State::WatchShard(up_to),
+            PartState::Divide(latest) => PartState::Begin(latest),
+            PartState::Begin(latest) => PartState::Begun(up_to.min(latest)),
+            PartState::Scan(_) | PartState::Begun(_) | PartState::Follow(_) => PartState::Follow(up_to),
         };
-        Ok(Step { changes: versions, parts: part.divided(end, next, |_| part.state.clone()) })
+        // The answer says nothing about the keys beyond the end of the shard, so they keep their state.
+        let parts = part.divided(end, next, |_| part.state.clone());
+        Ok(PartUpdate { changes: versions, parts })
     }
 
-    /// Reads a page of the current keys.
-    async fn scan(&self, part: &Part, Scanned { next, snapshot, is_hash }: &Scanned) -> Result<Step> {
+    /// Returns a page of the current keys as changes.
+    async fn scan(&self, part: &Part, cursor: &ScanCursor) -> Result<PartUpdate> {
+        let ScanCursor { next, snapshot, is_hash } = cursor;
         let began = snapshot.as_ref().map_or_else(Instant::now, |(_, began)| *began);
+        let mut page = self.read_page(part, cursor).await?;
+
+        if page.unordered.is_some() && !is_hash {
+            // Only a scan of the whole keyspace reads each shard at one timestamp.
+            let state = PartState::Scan(ScanCursor::starting_at(next.clone(), true));
+            return Ok(PartUpdate { changes: Vec::new(), parts: vec![Part { state, ..part.clone() }] });
+        }
+
+        let mut changes = page.take_versions();
+        changes.retain(|change| part.range.contains(&change.key));
+
+        let next = match page.unordered {
+            Some(unordered) => unordered.resume,
+            None => page.rest.map(|rest| rest.start),
+        };
+        let parts = match (next, page.rest_snapshot) {
+            (Some(next), Some(snapshot)) if began.elapsed() < SNAPSHOT_MAX => {
+                let state = PartState::Scan(ScanCursor {
+                    next,
+                    snapshot: Some((snapshot, began)),
+                    is_hash: *is_hash,
+                });
+                vec![Part { state, ..part.clone() }]
+            }
+            // The keys read so far are watched from the timestamp of their snapshot. The rest gets a new snapshot.
+            (next, _) => part.divided(next, PartState::Begun(page.as_of), |start| {
+                PartState::Scan(ScanCursor::starting_at(start, *is_hash))
+            }),
+        };
+        Ok(PartUpdate { changes, parts })
+    }
+
+    async fn read_page(&self, part: &Part, cursor: &ScanCursor) -> Result<Page> {
+        let ScanCursor { next, snapshot, is_hash } = cursor;
         let unread = KeyRange { start: next.clone(), end: part.keys.end.clone() };
         let scan = Scan {
             range: if *is_hash { KeyRange::ALL } else { part.range.intersect(&unread) },
@@ -400,45 +486,23 @@ impl Reader {
             read: ReadKind::Linearizable,
             snapshot: snapshot.as_ref().map(|(snapshot, _)| snapshot.clone()),
         };
-        let resume = (*is_hash && !next.is_empty()).then(|| next.clone());
+        let resume = if *is_hash && !next.is_empty() { Some(next.clone()) } else { None };
+
         let (request, answer_of) = KeyRequest::scan(scan).split();
-        let mut page: Page = answer_of(self.source.ask(request, resume).await?)?;
-        if page.unordered.is_some() && !is_hash {
-            // Only a scan of the whole keyspace reads each shard at one timestamp.
-            let state = State::Scan(Scanned::starting_at(next.clone(), true));
-            return Ok(Step { changes: Vec::new(), parts: vec![Part { state, ..part.clone() }] });
-        }
-        let mut changes = page.take_versions();
-        changes.retain(|change| part.range.contains(&change.key));
-        let next = match page.unordered {
-            Some(unordered) => unordered.resume,
-            None => page.rest.map(|rest| rest.start),
-        };
-        let parts = match (next, page.rest_snapshot) {
-            (Some(next), Some(snapshot)) if began.elapsed() < SNAPSHOT_MAX => {
-                let state =
-                    State::Scan(Scanned { next, snapshot: Some((snapshot, began)), is_hash: *is_hash });
-                vec![Part { state, ..part.clone() }]
-            }
-            (next, _) => part.divided(next, State::Begun(page.as_of), |start| {
-                State::Scan(Scanned::starting_at(start, *is_hash))
-            }),
-        };
-        Ok(Step { changes, parts })
+        answer_of(self.source.ask(request, resume).await?)
     }
 }
 
 impl Part {
     /// The parts before and after a key, with their states. `after` is called with that key.
-    fn divided(&self, at: Option<Key>, before: State, after: impl FnOnce(Key) -> State) -> Vec<Part> {
-        let of = |keys, state| Part { range: self.range.clone(), keys, state, failing: None };
-        match at.and_then(|at| self.keys.split_at(at)) {
-            None => vec![of(self.keys.clone(), before)],
-            Some((left, right)) => {
-                let after = after(right.start.clone());
-                vec![of(left, before), of(right, after)]
-            }
-        }
+    fn divided(&self, at: Option<Key>, before: PartState, after: impl FnOnce(Key) -> PartState) -> Vec<Part> {
+        let new_part = |keys, state| Part { range: self.range.clone(), keys, state, failing_since: None };
+        let Some((left, right)) = at.and_then(|at| self.keys.split_at(at)) else {
+            return vec![new_part(self.keys.clone(), before)];
+        };
+
+        let right_state = after(right.start.clone());
+        vec![new_part(left, before), new_part(right, right_state)]
     }
 }
 

@@ -16,6 +16,9 @@ use crate::wire::request::{
     QuietHeartbeats, Route, SnapshotHeader, VoteRequest, VoteResponse,
 };
 
+/// In `v1::Terms`, the term of a replica that does not exist.
+const NO_TERM: u64 = u64::MAX;
+
 pub fn position_out(position: Position) -> v1::Position {
     v1::Position { term: position.term, index: position.index }
 }
@@ -75,17 +78,26 @@ pub fn append_of(append: v1::Entries) -> Result<AppendRequest> {
     let previous = append.previous.map(position_of);
     let entries = append.entries.into_iter().map(entry_of);
     let entries: Vec<LogEntry> = entries.collect::<Result<_>>()?;
-    let indexes = entries.iter().map(|entry| entry.position.index);
-    let indexes = previous.iter().map(|position| position.index).chain(indexes);
-    if !indexes.clone().zip(indexes.skip(1)).all(|(one, next)| one.checked_add(1) == Some(next)) {
-        return Err(Error::invalid("entries", "the indexes have a gap"));
-    }
+    check_no_gap(previous, &entries)?;
+
     Ok(AppendRequest {
         vote: vote_of(append.vote)?,
         previous,
         entries,
         committed: append.committed.map(position_of),
     })
+}
+
+fn check_no_gap(mut previous: Option<Position>, entries: &[LogEntry]) -> Result<()> {
+    for entry in entries {
+        if let Some(previous) = previous
+            && previous.index.checked_add(1) != Some(entry.position.index)
+        {
+            return Err(Error::invalid("entries", "the indexes have a gap"));
+        }
+        previous = Some(entry.position);
+    }
+    Ok(())
 }
 
 fn entry_out(entry: LogEntry) -> v1::Entry {
@@ -120,7 +132,7 @@ pub fn disk_space_out(disk_space: Option<DiskSpace>) -> v1::Room {
     }
 }
 
-/// `None` for a value of a later version.
+/// `None` if the value is unspecified, or known only to a later version.
 pub fn disk_space_of(number: i32) -> Option<DiskSpace> {
     match v1::Room::try_from(number) {
         Ok(v1::Room::Enough) => Some(DiskSpace::Enough),
@@ -151,23 +163,23 @@ pub fn appended_of(response: v1::Agreement) -> Result<AppendResponse> {
 }
 
 pub fn quiet_out(QuietHeartbeats { heartbeats, list }: QuietHeartbeats) -> v1::QuietHeartbeats {
-    let heartbeat = |heartbeat: QuietHeartbeat| v1::QuietHeartbeat {
+    let encode_heartbeat = |heartbeat: QuietHeartbeat| v1::QuietHeartbeat {
         route: Some(route_out(heartbeat.route)),
         term: heartbeat.term,
         last: Some(position_out(heartbeat.last)),
     };
-    v1::QuietHeartbeats { heartbeats: heartbeats.into_iter().map(heartbeat).collect(), list }
+    v1::QuietHeartbeats { heartbeats: heartbeats.into_iter().map(encode_heartbeat).collect(), list }
 }
 
 pub fn quiet_of(quiet: v1::QuietHeartbeats) -> Result<QuietHeartbeats> {
-    let heartbeat = |heartbeat: v1::QuietHeartbeat| {
+    let decode_heartbeat = |heartbeat: v1::QuietHeartbeat| {
         Ok(QuietHeartbeat {
             route: route_of(heartbeat.route)?,
             term: heartbeat.term,
             last: position_of(required("last", heartbeat.last)?),
         })
     };
-    let heartbeats = quiet.heartbeats.into_iter().map(heartbeat).collect::<Result<_>>()?;
+    let heartbeats = quiet.heartbeats.into_iter().map(decode_heartbeat).collect::<Result<_>>()?;
     Ok(QuietHeartbeats { heartbeats, list: quiet.list })
 }
 
@@ -188,27 +200,30 @@ pub fn questions_of(questions: v1::TermQuestions) -> Result<Vec<Route>> {
 }
 
 pub fn terms_out(terms: Vec<Option<u64>>) -> v1::Terms {
-    v1::Terms { terms: terms.into_iter().map(|term| term.unwrap_or(u64::MAX)).collect() }
+    v1::Terms { terms: terms.into_iter().map(|term| term.unwrap_or(NO_TERM)).collect() }
 }
 
 pub fn terms_of(terms: v1::Terms) -> Vec<Option<u64>> {
-    terms.terms.into_iter().map(|term| (term != u64::MAX).then_some(term)).collect()
+    terms.terms.into_iter().map(|term| if term == NO_TERM { None } else { Some(term) }).collect()
 }
 
 pub fn position_questions_out(questions: Vec<(GroupId, Confirmation)>) -> v1::PositionQuestions {
-    let question = |(group, confirmation)| read_position_out(group, Some(confirmation));
-    v1::PositionQuestions { questions: questions.into_iter().map(question).collect() }
+    let encode_question = |(group, confirmation)| read_position_out(group, Some(confirmation));
+    v1::PositionQuestions { questions: questions.into_iter().map(encode_question).collect() }
 }
 
 pub fn position_questions_of(all: v1::PositionQuestions) -> Result<Vec<(GroupId, Confirmation)>> {
-    let question = |(group, confirmation)| Ok((group, required("confirmation", confirmation)?));
-    all.questions.into_iter().map(read_position_of).map(question).collect()
+    let decode_question = |question: v1::ReadPositionRequest| {
+        let (group, confirmation) = read_position_of(question);
+        Ok((group, required("confirmation", confirmation)?))
+    };
+    all.questions.into_iter().map(decode_question).collect()
 }
 
 pub fn positions_out(positions: Vec<Option<Position>>) -> v1::Positions {
-    let found =
+    let encode_response =
         |position: Option<Position>| v1::ReadPositionResponse { position: position.map(position_out) };
-    v1::Positions { positions: positions.into_iter().map(found).collect() }
+    v1::Positions { positions: positions.into_iter().map(encode_response).collect() }
 }
 
 pub fn positions_of(all: v1::Positions) -> Vec<Option<Position>> {
@@ -226,13 +241,13 @@ pub fn vote_request_out(route: Route, request: VoteRequest) -> v1::VoteRequest {
 }
 
 pub fn vote_request_of(request: v1::VoteRequest) -> Result<(Route, VoteRequest)> {
-    let vote = VoteRequest {
+    let vote_request = VoteRequest {
         vote: vote_of(request.vote)?,
         last: request.last.map(position_of),
         leadership_transfer: request.leadership_transfer,
         pre_vote: request.pre_vote,
     };
-    Ok((route_of(request.route)?, vote))
+    Ok((route_of(request.route)?, vote_request))
 }
 
 pub fn voted_out(response: VoteResponse) -> v1::VoteResponse {
@@ -262,13 +277,13 @@ pub fn become_leader_out(route: Route, request: BecomeLeader) -> v1::TakeLeadReq
 }
 
 pub fn become_leader_of(request: v1::TakeLeadRequest) -> Result<(Route, BecomeLeader)> {
-    let take = BecomeLeader {
+    let become_leader = BecomeLeader {
         vote: vote_of(request.vote)?,
         to: ReplicaId(request.to),
         last: request.last.map(position_of),
         dry_run: request.only_asked,
     };
-    Ok((route_of(request.route)?, take))
+    Ok((route_of(request.route)?, become_leader))
 }
 
 pub fn fitness_request_out(route: Option<Route>) -> v1::ReadFitnessRequest {
