@@ -1,4 +1,23 @@
 //! `quorate chaos`: injects faults into a temporary cluster and checks the consistency of all responses.
+//!
+//! 1. `run` checks the options and plans the faults.
+//! 2. `drive` runs the plan and returns the findings.
+//! 3. `evaluate_findings` gets the verdict. The rules are in `src/testkit/chaos/evaluation.rs`.
+//! 4. `run` writes the report and prints a summary.
+//! 5. `exit_result` turns the verdict into the exit code.
+//!
+//! | verdict | in JSON | exit code |
+//! |---|---|---|
+//! | consistent | `good` | 0 |
+//! | inconsistent | `bad` | 1 |
+//! | inconclusive | `says nothing` | 2 |
+//! | none: the run failed, or a second signal aborted it | | 2 |
+//! | none: invalid options | | 3 |
+//!
+//! A local error, such as a failure to write the report, ends the command before step 5 with that error's exit code,
+//! usually 1. A closed standard output gives 0, whatever the verdict.
+//!
+//! `src/testkit/chaos/mod.rs` gives an overview of the files that carry out the run.
 
 use std::fs;
 use std::io::Write as _;
@@ -31,6 +50,8 @@ use quorate_tools::commands::common::global::parse_time;
 use quorate_tools::commands::common::progress::TimedProgress;
 use quorate_tools::commands::common::render::counted;
 
+/// The exit code of a run that failed, was aborted or is inconclusive.
+const EXIT_NO_RESULT: u8 = EXIT_UNREACHABLE;
 /// A shorter run has no time for a fault and the recovery from it.
 const DURATION_MIN: Duration = Duration::from_secs(10);
 /// The check keeps the whole history in memory.
@@ -104,64 +125,88 @@ pub struct ChaosArgs {
     keep: bool,
 }
 
-/// Runs the faults and prints the result.
+/// Runs the faults and prints the verdict. Every verdict but consistent is a `Failure` with an exit code.
 pub async fn run(args: ChaosArgs, context: &Context) -> Result<(), Failure> {
     if args.list_faults {
         return list_faults(context);
     }
-    let containers = args.compose.as_deref().map(containers).transpose()?;
-    let count = match &containers {
+
+    let containers = args.compose.as_deref().map(find_containers).transpose()?;
+    let node_count = match &containers {
         Some(containers) => containers.count(),
         None => usize::try_from(args.nodes).unwrap_or(usize::MAX),
     };
-    let kinds = kinds(&args, count)?;
+    let kinds = kinds(&args, node_count)?;
     let seed = args.seed.unwrap_or_else(|| Randomness.below(SEEDS));
     let report = report_path(&args, seed)?;
-    let command = command(&args, seed);
+    let command = repeat_command(&args, seed);
     context.environment.notify(format!("seed {seed}; to repeat the run: {command}"));
-    let directory = Directory::make(seed)?;
+
+    let directory = Directory::create(seed)?;
     let plan = Plan {
-        schedule: schedule(seed, &kinds, count, args.duration),
+        schedule: schedule(seed, &kinds, node_count, args.duration),
         duration: args.duration,
         mix: mix_options(&args, seed),
         changes: !args.no_moves,
     };
+
     let nodes = match containers {
         Some(containers) => Ok(Nodes::Containers(containers)),
-        None => processes(count, args.engine.as_deref(), seed, &directory),
+        None => start_processes(node_count, args.engine.as_deref(), seed, &directory),
     };
-    let ran = match nodes {
+    let run_result = match nodes {
         Ok(mut nodes) => drive(&mut nodes, &plan, context).await,
         Err(error) => Err(could_not_run(&error)),
     };
-    let findings = ran.map_err(|failure| {
-        let kept = directory.kept();
-        failure.with_context(format!("the nodes' logs are in {}", kept.display()))
-    })?;
+    let findings = match run_result {
+        Ok(findings) => findings,
+        Err(failure) => {
+            let kept = directory.keep();
+            return Err(failure.with_context(format!("the nodes' logs are in {}", kept.display())));
+        }
+    };
+
     context.environment.notify("checking whether all responses are linearizable");
-    let evaluation = tokio::task::spawn_blocking(move || {
+    let (findings, evaluation) = evaluate_findings(findings).await?;
+
+    fs::write(&report, report::html(&findings, &evaluation, &command))
+        .map_err(|error| Failure::from(error).with_context(format!("write {}", report.display())))?;
+    let should_keep = args.keep || evaluation.outcome != RunOutcome::Consistent;
+    let kept = if should_keep { Some(directory.keep()) } else { None };
+    if let Some(kept) = &kept {
+        write_history(&findings, kept)?;
+    }
+
+    print_summary(&findings, &evaluation, &report, kept.as_deref(), context)?;
+    exit_result(&evaluation)
+}
+
+/// Checks linearizability and decides the verdict on a blocking thread, which hands the findings back.
+async fn evaluate_findings(findings: Findings) -> Result<(Findings, Evaluation), Failure> {
+    let task = tokio::task::spawn_blocking(move || {
         let linearizability = check(findings.history.clone(), &findings.finals);
         let evaluation = evaluate(&findings, linearizability);
         (findings, evaluation)
     });
-    let (findings, evaluation) =
-        evaluation.await.map_err(|error| Failure::error(format!("check the responses: {error}")))?;
-    fs::write(&report, report::html(&findings, &evaluation, &command))
-        .map_err(|error| Failure::from(error).with_context(format!("write {}", report.display())))?;
-    let kept = (args.keep || evaluation.outcome != RunOutcome::Consistent).then(|| directory.kept());
-    if let Some(kept) = &kept {
-        keep_history(&findings, kept)?;
-    }
-    print(&findings, &evaluation, &report, kept.as_deref(), context)?;
-    end(&evaluation)
+    task.await.map_err(|error| Failure::error(format!("check the responses: {error}")))
+}
+
+/// Turns the verdict into the result of the command. `main.rs` exits with 0 or with the code of the failure.
+fn exit_result(evaluation: &Evaluation) -> Result<(), Failure> {
+    let code = match evaluation.outcome {
+        RunOutcome::Consistent => return Ok(()),
+        RunOutcome::Inconsistent => EXIT_ERROR,
+        RunOutcome::Inconclusive => EXIT_NO_RESULT,
+    };
+    Err(Failure::new(code, evaluation.reasons.join("; ")))
 }
 
 fn parse_duration(text: &str) -> Result<Duration, String> {
     let duration = parse_time(text)?;
-    match (DURATION_MIN..=DURATION_MAX).contains(&duration) {
-        true => Ok(duration),
-        false => Err("must be from 10s to 24h".to_owned()),
+    if !(DURATION_MIN..=DURATION_MAX).contains(&duration) {
+        return Err("must be from 10s to 24h".to_owned());
     }
+    Ok(duration)
 }
 
 fn list_faults(context: &Context) -> Result<(), Failure> {
@@ -169,10 +214,12 @@ fn list_faults(context: &Context) -> Result<(), Failure> {
         let kinds = Kind::ALL.map(|kind| json!({"name": kind.name(), "what": kind.description()}));
         return context.print_json(json!({ "faults": kinds }));
     }
+
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(["FAULT", "WHAT HAPPENS"]);
     table.add_rows(Kind::ALL.map(|kind| [kind.name(), kind.description()]));
     context.environment.print(format!("{table}\n\n"))?;
+
     for (name, kinds) in GROUPS.iter().filter(|(name, _)| *name != "all") {
         let names: Vec<&str> = kinds.iter().map(|kind| kind.name()).collect();
         context.environment.print(format!(" {name} stands for {}\n", names.join(",")))?;
@@ -180,11 +227,12 @@ fn list_faults(context: &Context) -> Result<(), Failure> {
     context.environment.print(" all stands for all kinds\n")
 }
 
-fn containers(file: &Path) -> Result<Containers, Failure> {
+fn find_containers(file: &Path) -> Result<Containers, Failure> {
     let refuse = |why: String| Failure::bad_input(format!("--compose: {why}"));
     if !file.is_file() {
         return Err(refuse(format!("{} does not exist or is not a file", file.display())));
     }
+
     let containers = Containers::find(file).map_err(|error| refuse(error.to_string()))?;
     match containers.count() {
         3..=9 => Ok(containers),
@@ -193,7 +241,12 @@ fn containers(file: &Path) -> Result<Containers, Failure> {
 }
 
 /// Starts the nodes as processes of this binary.
-fn processes(count: usize, engine: Option<&str>, seed: u64, directory: &Directory) -> std::io::Result<Nodes> {
+fn start_processes(
+    count: usize,
+    engine: Option<&str>,
+    seed: u64,
+    directory: &Directory,
+) -> std::io::Result<Nodes> {
     let binary = std::env::current_exe()?;
     let flags = SERVE_FLAGS.iter().map(ToString::to_string);
     let flags = flags.chain(engine.map(|engine| format!("--engine={engine}"))).collect();
@@ -210,21 +263,25 @@ fn kinds(args: &ChaosArgs, nodes: usize) -> Result<Vec<Kind>, Failure> {
                 "--faults: {word:?} is not a kind of fault; `quorate chaos --list-faults` lists all kinds"
             ))
         })?;
-        let alone = named.len() == 1;
+
+        let is_single_kind = named.len() == 1;
         for kind in named {
-            let least = kind.nodes_min();
-            if nodes < least && alone {
-                return Err(Failure::bad_input(format!("--faults: {word} needs --nodes {least} or more")));
+            let nodes_min = kind.nodes_min();
+            if nodes < nodes_min && is_single_kind {
+                return Err(Failure::bad_input(format!(
+                    "--faults: {word} needs --nodes {nodes_min} or more"
+                )));
             }
             let possible = args.compose.is_none() || kind.is_for_containers();
-            if !possible && alone {
+            if !possible && is_single_kind {
                 return Err(Failure::bad_input(format!("--faults: {word} is not possible with --compose")));
             }
-            if possible && nodes >= least && !kinds.contains(&kind) {
+            if possible && nodes >= nodes_min && !kinds.contains(&kind) {
                 kinds.push(kind);
             }
         }
     }
+
     if kinds.is_empty() {
         return Err(Failure::bad_input("--faults: none of these kinds is possible with --compose"));
     }
@@ -233,8 +290,8 @@ fn kinds(args: &ChaosArgs, nodes: usize) -> Result<Vec<Kind>, Failure> {
 
 /// The path of the report. Checks that it can be written before the run, which may take hours.
 fn report_path(args: &ChaosArgs, seed: u64) -> Result<PathBuf, Failure> {
-    let usual = || PathBuf::from(format!("quorate-chaos-{seed}.html"));
-    let path = args.report.clone().unwrap_or_else(usual);
+    let default_path = || PathBuf::from(format!("quorate-chaos-{seed}.html"));
+    let path = args.report.clone().unwrap_or_else(default_path);
     let opened = fs::File::options().append(true).create(true).open(&path);
     match opened {
         Ok(_) => Ok(path),
@@ -245,7 +302,7 @@ fn report_path(args: &ChaosArgs, seed: u64) -> Result<PathBuf, Failure> {
 }
 
 /// The command that repeats the run with the same schedule.
-fn command(args: &ChaosArgs, seed: u64) -> String {
+fn repeat_command(args: &ChaosArgs, seed: u64) -> String {
     let ChaosArgs {
         nodes,
         compose,
@@ -262,6 +319,7 @@ fn command(args: &ChaosArgs, seed: u64) -> String {
         report: _,
         keep: _,
     } = args;
+
     let duration = humantime::format_duration(*duration).to_string().replace(' ', "");
     let nodes = match compose {
         Some(file) => ("compose", file.display().to_string()),
@@ -277,79 +335,90 @@ fn command(args: &ChaosArgs, seed: u64) -> String {
         ("keys", keys.to_string()),
         ("value-size", value_size.to_string()),
     ];
-    flags.extend(engine.clone().map(|engine| ("engine", engine)));
+    if let Some(engine) = engine {
+        flags.push(("engine", engine.clone()));
+    }
+
     let command = if *no_moves { "quorate chaos --no-moves" } else { "quorate chaos" };
     command_with(command, &flags)
 }
 
 /// Runs the plan on the nodes and shows its progress.
+///
+/// The first SIGINT or SIGTERM ends the faults early, and the run still gets a verdict. The second one aborts the run.
 async fn drive(nodes: &mut Nodes, plan: &Plan, context: &Context) -> Result<Findings, Failure> {
-    let (show, now) = watch::channel(RunProgress::default());
+    let (progress_sender, progress) = watch::channel(RunProgress::default());
     let (stop, stopped) = watch::channel(false);
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut meter = TimedProgress::start(&context.environment, plan.duration);
     let mut ticks = tokio::time::interval(Duration::from_millis(200));
+
     let channel = context.environment.channel();
-    let mut running = Box::pin(driver::run(nodes, channel, plan, &show, stopped));
+    let mut running = Box::pin(driver::run(nodes, channel, plan, &progress_sender, stopped));
     let findings = loop {
-        let asked = tokio::select! {
+        let is_signaled = tokio::select! {
             biased;
             findings = &mut running => break findings,
             _ = interrupt.recv() => true,
             _ = terminate.recv() => true,
             _ = ticks.tick() => false,
         };
-        if asked && *stop.borrow() {
+
+        if is_signaled && *stop.borrow() {
             meter.clear();
-            return Err(Failure::new(EXIT_UNREACHABLE, "stopped without a result"));
+            return Err(Failure::new(EXIT_NO_RESULT, "stopped without a result"));
         }
-        if asked {
+        if is_signaled {
             context.environment.notify("ending the faults; press Ctrl-C again to stop without a result");
             stop.send_replace(true);
         }
-        let now = now.borrow().clone();
-        meter.show(now.elapsed, &line(&now, plan.schedule.faults.len()));
+
+        let current = progress.borrow().clone();
+        meter.show(current.elapsed, &progress_line(&current, plan.schedule.faults.len()));
     };
+
     meter.clear();
     findings.map_err(|error| could_not_run(&error))
 }
 
 fn could_not_run(error: &std::io::Error) -> Failure {
-    Failure::new(EXIT_UNREACHABLE, format!("the run failed: {error}"))
+    Failure::new(EXIT_NO_RESULT, format!("the run failed: {error}"))
 }
 
 fn mix_options(args: &ChaosArgs, seed: u64) -> mix::Options {
-    let usual = mix::Options::default();
+    let defaults = mix::Options::default();
+    // Each client sends `rate / clients` requests per second, if the requests themselves take no time.
     let pause = Duration::from_secs(1) * args.clients / u32::try_from(args.rate).unwrap_or(u32::MAX);
     mix::Options {
         clients: args.clients,
         seed,
         // Unique for each run, so that keys of earlier runs do not count.
         prefix: format!("chaos/{}/", Clock::system().wall_ms()),
-        counts: mix::layout::Counts { registers: args.keys, ..usual.counts },
+        counts: mix::layout::Counts { registers: args.keys, ..defaults.counts },
         value_bytes: usize::try_from(args.value_size).unwrap_or(VALUE_BYTES_MAX),
         pause,
-        ..usual
+        ..defaults
     }
 }
 
-fn line(now: &RunProgress, faults: usize) -> String {
-    let seconds = now.elapsed.as_secs_f64();
+fn progress_line(current: &RunProgress, faults: usize) -> String {
+    let seconds = current.elapsed.as_secs_f64();
     if seconds == 0.0 {
-        return now.activity.clone();
+        return current.activity.clone();
     }
-    let rate = now.progress.answered as f64 / seconds;
+
+    let rate = current.progress.answered as f64 / seconds;
     format!(
         "{rate:.0} responses/s, fault {} of {faults}, {}, {}: {}",
-        now.faults_done,
-        counted(now.leader_changes, "leader change"),
-        counted(now.shards, "shard"),
-        now.activity
+        current.faults_done,
+        counted(current.leader_changes, "leader change"),
+        counted(current.shards, "shard"),
+        current.activity
     )
 }
 
-fn print(
+fn print_summary(
     findings: &Findings,
     evaluation: &Evaluation,
     report: &Path,
@@ -359,7 +428,38 @@ fn print(
     if context.is_json() {
         return context.print_json(to_json(findings, evaluation, report, kept));
     }
+
     let print = |text: String| context.environment.print(text);
+    let table = kinds_table(evaluation);
+    print(format!("{table}\n\n"))?;
+    if findings.skipped_faults > 0 {
+        let skipped = findings.skipped_faults;
+        let planned = skipped + findings.faults.len();
+        print(format!(
+            "skipped {skipped} of {planned} faults: the earlier ones and their recovery took all the time\n"
+        ))?;
+    }
+
+    let counts = &evaluation.counts;
+    print(format!(
+        "{} requests, {} writes acknowledged, {} unknown, {} refused; {} keys read at the end\n",
+        counts.requests,
+        counts.acknowledged,
+        counts.unknown,
+        counts.refused,
+        findings.finals.len()
+    ))?;
+    print_evidence(evaluation, context)?;
+
+    print(format!("report: {}\n", report.display()))?;
+    if let Some(kept) = kept {
+        print(format!("data and logs of the nodes: {}\n", kept.display()))?;
+    }
+    print(format!("{}\n", evaluation.outcome.sentence()))
+}
+
+/// The effects on writes, with one row for each kind of fault.
+fn kinds_table(evaluation: &Evaluation) -> Table {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header([
         "FAULT",
@@ -381,22 +481,12 @@ fn print(
             kind.recovery_worst_us.map_or("never".to_owned(), seconds),
         ]
     }));
-    print(format!("{table}\n\n"))?;
-    if findings.skipped_faults > 0 {
-        let (skipped, planned) = (findings.skipped_faults, findings.skipped_faults + findings.faults.len());
-        print(format!(
-            "skipped {skipped} of {planned} faults: the earlier ones and their recovery took all the time\n"
-        ))?;
-    }
-    let counts = &evaluation.counts;
-    print(format!(
-        "{} requests, {} writes acknowledged, {} unknown, {} refused; {} keys read at the end\n",
-        counts.requests,
-        counts.acknowledged,
-        counts.unknown,
-        counts.refused,
-        findings.finals.len()
-    ))?;
+    table
+}
+
+/// Prints the responses that are not linearizable, and the lost writes.
+fn print_evidence(evaluation: &Evaluation, context: &Context) -> Result<(), Failure> {
+    let print = |text: String| context.environment.print(text);
     if let Linearizability::Violated(lines) = &evaluation.linearizability {
         print("these responses are not linearizable:\n".to_owned())?;
         for line in lines.iter().take(EVIDENCE_LINES) {
@@ -406,14 +496,11 @@ fn print(
             print(format!("  and {} more lines in the report\n", lines.len() - EVIDENCE_LINES))?;
         }
     }
+
     for detail in &evaluation.lost.details {
         print(format!("lost: {detail}\n"))?;
     }
-    print(format!("report: {}\n", report.display()))?;
-    if let Some(kept) = kept {
-        print(format!("data and logs of the nodes: {}\n", kept.display()))?;
-    }
-    print(format!("{}\n", evaluation.outcome.sentence()))
+    Ok(())
 }
 
 fn to_json(
@@ -422,7 +509,7 @@ fn to_json(
     report: &Path,
     kept: Option<&Path>,
 ) -> serde_json::Value {
-    let outcome = match evaluation.outcome {
+    let verdict = match evaluation.outcome {
         RunOutcome::Consistent => "good",
         RunOutcome::Inconsistent => "bad",
         RunOutcome::Inconclusive => "says nothing",
@@ -443,8 +530,9 @@ fn to_json(
             "back_worst_us": kind.recovery_worst_us,
         })
     });
+
     json!({
-        "verdict": outcome,
+        "verdict": verdict,
         "reasons": evaluation.reasons,
         "evidence": evidence,
         "seed": findings.seed,
@@ -462,17 +550,8 @@ fn to_json(
     })
 }
 
-fn end(evaluation: &Evaluation) -> Result<(), Failure> {
-    let code = match evaluation.outcome {
-        RunOutcome::Consistent => return Ok(()),
-        RunOutcome::Inconsistent => EXIT_ERROR,
-        RunOutcome::Inconclusive => EXIT_UNREACHABLE,
-    };
-    Err(Failure::new(code, evaluation.reasons.join("; ")))
-}
-
 /// Writes all requests with their responses, one on each line.
-fn keep_history(findings: &Findings, directory: &Path) -> Result<(), Failure> {
+fn write_history(findings: &Findings, directory: &Path) -> Result<(), Failure> {
     let path = directory.join("history.txt");
     let mut file = std::io::BufWriter::new(fs::File::create(path)?);
     for observed in findings.history.iter().chain(&findings.finals) {
@@ -488,17 +567,19 @@ struct Directory {
 }
 
 impl Directory {
-    fn make(seed: u64) -> Result<Directory, Failure> {
+    fn create(seed: u64) -> Result<Directory, Failure> {
         // Not the process id: in a container it is always the same, and an earlier run may have kept its data.
         let name = format!("quorate-chaos-{:x}-{seed}", Randomness.number());
         let path = std::env::temp_dir().join(name);
         fs::create_dir_all(&path)
             .map_err(|error| Failure::from(error).with_context(format!("create {}", path.display())))?;
+
         let is_kept = std::cell::Cell::new(false);
         Ok(Directory { path, is_kept })
     }
 
-    fn kept(&self) -> PathBuf {
+    /// Prevents the deletion and returns the path.
+    fn keep(&self) -> PathBuf {
         self.is_kept.set(true);
         self.path.clone()
     }
@@ -575,7 +656,7 @@ mod tests {
         let linearizability = check(findings.history.clone(), &findings.finals);
         let evaluation = evaluate(&findings, linearizability);
         let page = report::html(&findings, &evaluation, "quorate chaos");
-        (end(&evaluation), page)
+        (exit_result(&evaluation), page)
     }
 
     #[tokio::test(start_paused = true)]
@@ -597,16 +678,16 @@ mod tests {
     async fn a_run_without_faults_exits_with_two() {
         let mut calm = sample::findings(StoreFault::None, 3).await;
         calm.faults.clear();
-        let nothing = end(&evaluate(&calm, Linearizability::Linearizable));
+        let nothing = exit_result(&evaluate(&calm, Linearizability::Linearizable));
         assert_eq!(nothing.unwrap_err().exit_code, 2);
     }
 
     #[test]
     fn the_printed_command_repeats_the_run() {
         let args = parse("--faults kill,partition --nodes 5 --duration 90s --no-moves").unwrap();
-        let again = command(&args, 7);
+        let again = repeat_command(&args, 7);
         let again = parse(again.strip_prefix("quorate chaos ").unwrap()).unwrap();
         assert_eq!(again.seed, Some(7));
-        assert_eq!(command(&again, 7), command(&args, 7));
+        assert_eq!(repeat_command(&again, 7), repeat_command(&args, 7));
     }
 }

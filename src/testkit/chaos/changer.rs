@@ -1,4 +1,6 @@
 //! Splits and moves shards while faults are injected.
+//!
+//! `schedule.rs` plans the changes. A failed change appears in the report and does not affect the verdict.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,13 +20,13 @@ use crate::chaos::schedule::{Change, ChangeKind};
 use crate::mix::Target;
 
 /// Timeout of one change with all its attempts. Some changes cannot succeed while nodes are down.
-const PATIENCE: Duration = Duration::from_secs(8);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout of one request for the list of shards.
-const ASK: Duration = Duration::from_millis(500);
+const LIST_TIMEOUT: Duration = Duration::from_millis(500);
 /// Replicas per shard.
 const REPLICAS: usize = 3;
 /// Settings that make placement react within the duration of a fault.
-const IMPATIENT: [(&str, &str); 4] =
+const FAST_PLACEMENT_SETTINGS: [(&str, &str); 4] =
     [("suspect_after", "3s"), ("replace_after", "8s"), ("replica_rest", "10s"), ("leader_rest", "5s")];
 /// Limits the number of splits in long runs.
 const SHARDS_MAX: usize = 24;
@@ -51,9 +53,11 @@ impl Changer {
         for change in changes {
             tokio::time::sleep_until(began + change.at).await;
             let at = self.target.moment();
-            let (what, done) = self.change(&change).await;
-            let changed = ExecutedChange { at, what, refused: done.err().map(|error| error.to_string()) };
-            if report.send(changed).await.is_err() {
+            let (what, result) = self.execute(&change).await;
+
+            let refused = result.err().map(|error| error.to_string());
+            let sent = report.send(ExecutedChange { at, what, refused }).await;
+            if sent.is_err() {
                 return;
             }
         }
@@ -62,33 +66,35 @@ impl Changer {
     /// Splits the key space at every third split key and distributes the shards, so that each node leads some
     /// of them. Placement is paused meanwhile.
     pub async fn spread(&self) -> Result<()> {
-        for (name, value) in IMPATIENT {
-            let (name, value) = (name.to_owned(), Some(value.to_owned()));
-            self.arrange(Arrangement::SetSetting { name, value }).await?;
+        for (name, value) in FAST_PLACEMENT_SETTINGS {
+            let setting = Arrangement::SetSetting { name: name.to_owned(), value: Some(value.to_owned()) };
+            self.arrange(setting).await?;
         }
+
         self.arrange(Arrangement::SetPaused(true)).await?;
-        let spread = self.spread_by_hand().await;
+        let spread = self.split_and_place().await;
         self.arrange(Arrangement::SetPaused(false)).await?;
         spread
     }
 
     async fn arrange(&self, arrangement: Arrangement) -> Result<()> {
-        self.admin.arrange(arrangement, Some(PATIENCE)).await
+        self.admin.arrange(arrangement, Some(CHANGE_TIMEOUT)).await
     }
 
-    async fn spread_by_hand(&self) -> Result<()> {
+    async fn split_and_place(&self) -> Result<()> {
         // An earlier run may have left shards. The keys of this run are new, so one shard has them all.
-        let shards = self.admin.shards(ASK).await?;
+        let shards = self.admin.shards(LIST_TIMEOUT).await?;
         let has_keys =
             |view: &&ShardView| self.split_keys.first().is_some_and(|key| view.shard.range.contains(key));
         let mut shard = shards.iter().find(has_keys).map(|view| view.shard.id);
         for split_key in self.split_keys.iter().step_by(3) {
             let Some(id) = shard else { break };
-            let (_, right) = self.admin.split_shard(id, split_key.clone(), Some(PATIENCE)).await?;
+            let (_, right) = self.admin.split_shard(id, split_key.clone(), Some(CHANGE_TIMEOUT)).await?;
             shard = Some(right.id);
         }
+
         let nodes = self.nodes().await?;
-        for (index, view) in self.admin.shards(ASK).await?.into_iter().enumerate() {
+        for (index, view) in self.admin.shards(LIST_TIMEOUT).await?.into_iter().enumerate() {
             let wanted: Vec<NodeId> =
                 (0..REPLICAS.min(nodes.len())).map(|number| nodes[(index + number) % nodes.len()]).collect();
             self.place(&view, &wanted).await?;
@@ -96,35 +102,35 @@ impl Changer {
         Ok(())
     }
 
+    /// Moves the replicas of a shard to the `wanted` nodes, and its leader to the first of them.
     async fn place(&self, view: &ShardView, wanted: &[NodeId]) -> Result<()> {
         let id = view.shard.id;
-        let has = |node: &NodeId| view.shard.replicas.iter().any(|replica| replica.node == *node);
-        for node in wanted.iter().filter(|node| !has(node)) {
-            self.admin.add_replica(id, *node, Some(PATIENCE)).await?;
+        for node in wanted.iter().filter(|node| !has_replica(view, **node)) {
+            self.admin.add_replica(id, *node, Some(CHANGE_TIMEOUT)).await?;
         }
+
         // The current leader rejects a transfer to itself.
         if view.leader != Some(wanted[0]) {
-            let (group, to) = (GroupId::Shard(id), Some(wanted[0]));
-            let moved = self.admin.transfer_leader(group, to, Some(PATIENCE));
-            moved.await?;
+            self.admin.transfer_leader(GroupId::Shard(id), Some(wanted[0]), Some(CHANGE_TIMEOUT)).await?;
         }
-        let unwanted = view.shard.replicas.iter();
-        for replica in unwanted.filter(|replica| !wanted.contains(&replica.node)) {
-            let removed = self.admin.remove_replica(id, replica.id, Some(PATIENCE));
-            removed.await?;
+
+        for replica in view.shard.replicas.iter().filter(|replica| !wanted.contains(&replica.node)) {
+            self.admin.remove_replica(id, replica.id, Some(CHANGE_TIMEOUT)).await?;
         }
         Ok(())
     }
 
+    /// All nodes in the order of their ids, including nodes that do not respond.
     async fn nodes(&self) -> Result<Vec<NodeId>> {
-        let cluster = self.admin.cluster(ASK).await?;
+        let cluster = self.admin.cluster(LIST_TIMEOUT).await?;
         let mut nodes: BTreeSet<NodeId> = cluster.nodes.keys().copied().collect();
         nodes.extend(cluster.silent.keys());
         Ok(nodes.into_iter().collect())
     }
 
-    async fn change(&self, change: &Change) -> (String, Result<()>) {
-        let mut shards = match self.admin.shards(ASK).await {
+    /// Requests one change. Returns its description for the report, and its result.
+    async fn execute(&self, change: &Change) -> (String, Result<()>) {
+        let mut shards = match self.admin.shards(LIST_TIMEOUT).await {
             Ok(shards) => shards,
             Err(error) => return ("list the shards".to_owned(), Err(error)),
         };
@@ -133,6 +139,7 @@ impl Changer {
             let error = Error::unavailable("the shards", "no node reported any");
             return ("list the shards".to_owned(), Err(error));
         }
+
         match change.kind {
             ChangeKind::Split => self.split(&shards, change.selector).await,
             ChangeKind::MoveLeader => {
@@ -146,35 +153,35 @@ impl Changer {
 
     async fn split(&self, shards: &[ShardView], selector: u64) -> (String, Result<()>) {
         let starts: BTreeSet<&Key> = shards.iter().map(|view| &view.shard.range.start).collect();
-        let fresh: Vec<&Key> =
+        let unused_keys: Vec<&Key> =
             self.split_keys.iter().filter(|split_key| !starts.contains(split_key)).collect();
-        if fresh.is_empty() || shards.len() >= SHARDS_MAX {
+        if unused_keys.is_empty() || shards.len() >= SHARDS_MAX {
             // No shard can be split, so a leader moves instead.
             return self.move_leader(&pick(shards, selector), selector).await;
         }
-        let split_key = pick(&fresh, selector).clone();
-        let mut holding = shards.iter();
-        let Some(view) = holding.find(|view| view.shard.range.contains(&split_key)) else {
+
+        let split_key = pick(&unused_keys, selector).clone();
+        let Some(view) = shards.iter().find(|view| view.shard.range.contains(&split_key)) else {
             let error = Error::unavailable("the shard", "no node reported it");
             return (format!("split at {}", split_key.escape_ascii()), Err(error));
         };
+
         let what = format!("split {} at {}", view.shard.id, split_key.escape_ascii());
-        let split = self.admin.split_shard(view.shard.id, split_key, Some(PATIENCE));
-        (what, split.await.map(|_| ()))
+        let result = self.admin.split_shard(view.shard.id, split_key, Some(CHANGE_TIMEOUT)).await;
+        (what, result.map(drop))
     }
 
     async fn move_leader(&self, view: &ShardView, selector: u64) -> (String, Result<()>) {
-        let others = view.shard.replicas.iter();
-        let others: Vec<NodeId> =
-            others.map(|replica| replica.node).filter(|node| Some(*node) != view.leader).collect();
+        let nodes = view.shard.replicas.iter().map(|replica| replica.node);
+        let followers: Vec<NodeId> = nodes.filter(|node| Some(*node) != view.leader).collect();
         let id = view.shard.id;
-        if others.is_empty() {
+        if followers.is_empty() {
             return (format!("{id} has only one replica"), Ok(()));
         }
-        let to = pick(&others, selector >> 8);
-        let group = GroupId::Shard(id);
-        let moved = self.admin.transfer_leader(group, Some(to), Some(PATIENCE));
-        (format!("move the leader of {id} to {to}"), moved.await)
+
+        let to = pick(&followers, selector >> 8);
+        let result = self.admin.transfer_leader(GroupId::Shard(id), Some(to), Some(CHANGE_TIMEOUT)).await;
+        (format!("move the leader of {id} to {to}"), result)
     }
 
     /// Asks placement to move a replica to a node without one. If every node has a replica, removes one, and
@@ -185,29 +192,35 @@ impl Changer {
             Ok(nodes) => nodes,
             Err(error) => return (format!("move a replica of {id}"), Err(error)),
         };
+
         let replicas = &view.shard.replicas;
-        let has = |node: &NodeId| replicas.iter().any(|replica| replica.node == *node);
-        let free: Vec<NodeId> = nodes.into_iter().filter(|node| !has(node)).collect();
+        let free_nodes: Vec<NodeId> = nodes.into_iter().filter(|node| !has_replica(view, *node)).collect();
         let leaving = pick(replicas, selector >> 8);
         let from = leaving.node;
-        if free.is_empty() {
+
+        if free_nodes.is_empty() {
             let what = format!("remove the replica of {id} from {from}");
             // An earlier change has already removed a replica.
             if replicas.len() < REPLICAS {
                 return (what, Ok(()));
             }
-            let removed = self.admin.remove_replica(id, leaving.id, Some(PATIENCE));
-            return (what, removed.await.map(drop));
+            let result = self.admin.remove_replica(id, leaving.id, Some(CHANGE_TIMEOUT)).await;
+            return (what, result.map(drop));
         }
-        let to = pick(&free, selector >> 16);
-        let shard = id;
-        let ordered = self.arrange(Arrangement::MoveReplica { shard, from, to });
-        (format!("move the replica of {id} from {from} to {to}"), ordered.await)
+
+        let to = pick(&free_nodes, selector >> 16);
+        let result = self.arrange(Arrangement::MoveReplica { shard: id, from, to }).await;
+        (format!("move the replica of {id} from {from} to {to}"), result)
     }
 }
 
-/// Selects one element; numbers beyond the end wrap around.
-fn pick<T: Clone>(things: &[T], selector: u64) -> T {
-    let index = selector % things.len() as u64;
-    things[usize::try_from(index).unwrap_or_default()].clone()
+fn has_replica(view: &ShardView, node: NodeId) -> bool {
+    view.shard.replicas.iter().any(|replica| replica.node == node)
+}
+
+/// Selects one element; numbers beyond the end wrap around. A change that makes several choices shifts
+/// its selector by another 8 bits for each one.
+fn pick<T: Clone>(items: &[T], selector: u64) -> T {
+    let index = selector % items.len() as u64;
+    items[usize::try_from(index).unwrap_or_default()].clone()
 }

@@ -1,4 +1,6 @@
 //! Runs the linearizability checker on a chaos run. Pure.
+//!
+//! The history comes from `driver.rs`. The result is one input of the verdict in `evaluation.rs`.
 
 use crate::chaos::evaluation::Linearizability;
 use crate::linear;
@@ -8,6 +10,7 @@ use crate::observed::{Observed, show};
 /// Checks all requests together with the final reads.
 pub fn check(mut history: Vec<Observed>, finals: &[Observed]) -> Linearizability {
     history.extend_from_slice(finals);
+
     match linear::check(&history, &Options::default()) {
         CheckResult::Linearizable(_) => Linearizability::Linearizable,
         CheckResult::Inconclusive { keys, .. } => {
@@ -15,7 +18,8 @@ pub fn check(mut history: Vec<Observed>, finals: &[Observed]) -> Linearizability
             Linearizability::Undecided(format!("the search reached its limit for {}", keys.join(", ")))
         }
         CheckResult::Violated(violation) => {
-            Linearizability::Violated(violation.to_string().lines().map(str::to_owned).collect())
+            let lines = violation.to_string().lines().map(str::to_owned).collect();
+            Linearizability::Violated(lines)
         }
     }
 }

@@ -1,5 +1,14 @@
-//! Runs a chaos test: starts the clients, injects the faults one after the other, ends all faults and
-//! collects the results.
+//! Runs the plan from `schedule.rs` and collects the `Findings`, from which `evaluation.rs` decides the verdict.
+//!
+//! 1. `wait_formed` waits for the cluster, and `spread` distributes the shards if the plan has changes.
+//! 2. `Run::start` starts the clients and the watcher of leaders.
+//! 3. `Run::inject_all` injects and reverts the faults, one after the other.
+//! 4. `Run::heal` waits until the cluster has recovered.
+//! 5. `Run::finish` stops the clients, reads all keys and compares the replicas.
+//!
+//! An **error** means that the test could not be carried out, so there is no verdict. A **violation** means that the
+//! cluster misbehaved: a node ended unexpectedly or did not recover in time, or replicas differ. The run continues
+//! after a violation, and its verdict is inconsistent.
 //!
 //! Paused nodes are always resumed and disconnected nodes reconnected before a run ends. A run that is
 //! stopped early still reads the remaining data and can be evaluated.
@@ -61,6 +70,7 @@ pub struct Plan {
     pub changes: bool,
 }
 
+/// What the command shows in its progress line.
 #[derive(Debug, Clone, Default)]
 pub struct RunProgress {
     /// The current action.
@@ -86,31 +96,34 @@ pub fn run<'a>(
     nodes: &'a mut Nodes,
     channel: Arc<dyn Channel>,
     plan: &'a Plan,
-    show: &'a ProgressSender,
+    progress: &'a ProgressSender,
     stop: watch::Receiver<bool>,
 ) -> futures::future::LocalBoxFuture<'a, io::Result<Findings>> {
     // Boxed, so that its code is compiled with this package and not again with the caller.
-    Box::pin(run_plan(nodes, channel, plan, show, stop))
+    Box::pin(run_plan(nodes, channel, plan, progress, stop))
 }
 
 async fn run_plan(
     nodes: &mut Nodes,
     channel: Arc<dyn Channel>,
     plan: &Plan,
-    show: &ProgressSender,
+    progress: &ProgressSender,
     stop: watch::Receiver<bool>,
 ) -> io::Result<Findings> {
     let target =
         Target { channel, addresses: nodes.addresses(), wall: Clock::system(), started: Instant::now() };
-    set_activity(show, "waiting for the cluster");
+    set_activity(progress, "waiting for the cluster");
     wait_formed(nodes, &target).await?;
+
     let changer = Changer::new(sender(&target)?, target.clone(), split_keys(&plan.mix));
     if plan.changes {
-        set_activity(show, "distributing the shards");
+        set_activity(progress, "distributing the shards");
         spread(&changer).await?;
     }
+
+    // Restart the clock, so that the setup does not count toward the times of the schedule and the history.
     let target = Target { started: Instant::now(), ..target };
-    let mut run = Run::start(nodes, target, plan, show, stop)?;
+    let mut run = Run::start(nodes, target, plan, progress, stop)?;
     let changer = Changer::new(sender(&run.target)?, run.target.clone(), split_keys(&plan.mix));
     run.inject_all(changer).await?;
     run.heal().await;
@@ -135,6 +148,7 @@ fn split_keys(mix: &mix::Options) -> Vec<Key> {
         layout.span(0, 4),
         layout.span(1, 0),
     ];
+
     split_keys.sort();
     split_keys.dedup();
     split_keys
@@ -145,31 +159,35 @@ fn sender(target: &Target) -> io::Result<Arc<Sender>> {
     let ids = RequestIds::new(move || wall.wall_ms(), || Randomness.bytes());
     let options = sender::Options::default();
     let channel = Arc::clone(&target.channel);
-    let sender = Sender::new(channel, target.addresses.clone(), Arc::new(ids), options);
-    sender.map(Arc::new).map_err(failed)
+    let sender =
+        Sender::new(channel, target.addresses.clone(), Arc::new(ids), options).map_err(to_io_error)?;
+    Ok(Arc::new(sender))
 }
 
-fn failed(error: Error) -> io::Error {
+fn to_io_error(error: Error) -> io::Error {
     io::Error::other(error.to_string())
 }
 
-fn set_activity(show: &ProgressSender, activity: impl Into<String>) {
-    show.send_modify(|now| now.activity = activity.into());
+fn set_activity(progress: &ProgressSender, activity: impl Into<String>) {
+    progress.send_modify(|current| current.activity = activity.into());
 }
 
-/// If a node ends before the cluster is ready, its log has the reason.
+/// Waits until the cluster is ready. An error includes the nodes' logs, which say why a node ended.
 async fn wait_formed(nodes: &mut Nodes, target: &Target) -> io::Result<()> {
     let names = nodes.names();
-    let end = Instant::now() + READY_WITHIN;
+    let deadline = Instant::now() + READY_WITHIN;
     loop {
-        if let Some((node, how)) = nodes.ended().into_iter().next() {
-            let (name, logs) = (&names[node], nodes.logs());
-            return Err(io::Error::other(format!("{name} ended ({how})\n{logs}")));
+        if let Some((node, exit_status)) = nodes.ended().into_iter().next() {
+            let name = &names[node];
+            let logs = nodes.logs();
+            return Err(io::Error::other(format!("{name} ended ({exit_status})\n{logs}")));
         }
+
         match settled::ready(target, &names).await {
             Ok(()) => return Ok(()),
-            Err(why) if Instant::now() > end => {
-                let (limit, logs) = (READY_WITHIN.as_secs(), nodes.logs());
+            Err(why) if Instant::now() > deadline => {
+                let limit = READY_WITHIN.as_secs();
+                let logs = nodes.logs();
                 let what = format!("after {limit} s {why}\n{logs}");
                 return Err(io::Error::new(io::ErrorKind::TimedOut, what));
             }
@@ -178,13 +196,13 @@ async fn wait_formed(nodes: &mut Nodes, target: &Target) -> io::Result<()> {
     }
 }
 
-/// Retries errors, since the cluster may not be ready for these changes yet.
+/// Distributes the shards. Retries errors, since the cluster may not be ready for these changes yet.
 async fn spread(changer: &Changer) -> io::Result<()> {
-    let end = Instant::now() + READY_WITHIN;
+    let deadline = Instant::now() + READY_WITHIN;
     loop {
         match changer.spread().await {
             Ok(()) => return Ok(()),
-            Err(error) if Instant::now() > end => return Err(failed(error)),
+            Err(error) if Instant::now() > deadline => return Err(to_io_error(error)),
             Err(_) => tokio::time::sleep(POLL).await,
         }
     }
@@ -196,12 +214,14 @@ struct Run<'a> {
     names: Vec<String>,
     target: Target,
     plan: &'a Plan,
-    show: &'a ProgressSender,
+    progress: &'a ProgressSender,
     stop: watch::Receiver<bool>,
     mix: Mix,
     observed_leaders: ObservedLeaders,
     /// Stops with the run.
     watcher: JoinSet<()>,
+
+    // The remaining fields become part of `Findings`, which documents them.
     faults: Vec<InjectedFault>,
     changes: Vec<ExecutedChange>,
     violations: Vec<String>,
@@ -216,21 +236,22 @@ impl<'a> Run<'a> {
         nodes: &'a mut Nodes,
         target: Target,
         plan: &'a Plan,
-        show: &'a ProgressSender,
+        progress: &'a ProgressSender,
         stop: watch::Receiver<bool>,
     ) -> io::Result<Run<'a>> {
         let observed_leaders = ObservedLeaders::default();
         let mut watcher = JoinSet::new();
         watcher.spawn(watcher::watch(target.clone(), observed_leaders.clone()));
+
         Ok(Run {
             names: nodes.names(),
             nodes,
-            mix: Mix::start(&target, &plan.mix).map_err(failed)?,
+            mix: Mix::start(&target, &plan.mix).map_err(to_io_error)?,
             watcher,
             observed_leaders,
             target,
             plan,
-            show,
+            progress,
             stop,
             faults: Vec::new(),
             changes: Vec::new(),
@@ -250,22 +271,30 @@ impl<'a> Run<'a> {
             let planned = self.plan.schedule.changes.clone();
             tasks.spawn(changer.run(planned, report));
         }
+
         self.set_activity("no fault");
         for planned in &self.plan.schedule.faults {
-            if !self.wait_until(planned.at).await || !self.wait_healthy().await {
+            if !self.wait_until(planned.at).await {
                 break;
             }
-            let late = self.target.started.elapsed() >= self.plan.duration;
-            if late && !self.faults.is_empty() {
+            if !self.wait_healthy().await {
+                break;
+            }
+
+            // The first fault is never skipped: a run without faults is inconclusive.
+            let is_out_of_time = self.target.started.elapsed() >= self.plan.duration;
+            if is_out_of_time && !self.faults.is_empty() {
                 self.skipped_faults = self.plan.schedule.faults.len() - self.faults.len();
                 break;
             }
-            self.fault(planned).await?;
+
+            self.run_fault(planned).await?;
             self.set_activity("no fault");
             while let Ok(change) = changes.try_recv() {
                 self.changes.push(change);
             }
         }
+
         self.wait_until(self.plan.duration).await;
         tasks.shutdown().await;
         while let Ok(change) = changes.try_recv() {
@@ -278,8 +307,8 @@ impl<'a> Run<'a> {
     /// visible on a healthy cluster. Returns false if the run was stopped.
     async fn wait_healthy(&mut self) -> bool {
         let goal = self.mix.progress().acknowledged + HEALTHY_WRITES;
-        let end = Instant::now() + HEALTHY_WITHIN;
-        while self.mix.progress().acknowledged < goal && Instant::now() < end {
+        let deadline = Instant::now() + HEALTHY_WITHIN;
+        while self.mix.progress().acknowledged < goal && Instant::now() < deadline {
             if !self.wait(POLL).await {
                 return false;
             }
@@ -287,49 +316,54 @@ impl<'a> Run<'a> {
         !self.is_stopped()
     }
 
-    async fn fault(&mut self, planned: &Planned) -> io::Result<()> {
+    /// Injects one fault, reverts it after its duration, and records it.
+    async fn run_fault(&mut self, planned: &Planned) -> io::Result<()> {
         let action = planned.fault.action(self.observed_leaders.leader());
         let what = action.describe(&self.names);
         self.set_activity(what.clone());
+
         let began = self.target.moment();
         let injected = self.inject(&action, planned.lasts).await;
-        // Also after an error, so that no fault remains.
+        // Revert even if the injection failed, so that no fault remains.
         let reverted = self.revert(&action);
         injected.and(reverted)?;
+
         self.faults.push(InjectedFault {
             kind: planned.fault.kind,
             what,
             began,
             ended: self.target.moment(),
         });
-        self.show.send_modify(|now| now.faults_done += 1);
+        self.progress.send_modify(|current| current.faults_done += 1);
         Ok(())
     }
 
+    /// Starts the fault and returns when it is due to be reverted.
     async fn inject(&mut self, action: &FaultAction, lasts: Duration) -> io::Result<()> {
         match action {
             FaultAction::Kill(nodes) => self.nodes.kill(nodes)?,
             FaultAction::Pause(nodes) => self.nodes.pause(nodes)?,
-            FaultAction::Restart(nodes) => return self.restart(nodes).await,
+            FaultAction::Restart(nodes) => return self.rolling_restart(nodes).await,
             FaultAction::Net(links, rule) => self.nodes.set_links(links, *rule)?,
             FaultAction::Isolate(node) => self.nodes.set_isolated(*node, true)?,
-            FaultAction::Flap(node, each) => return self.flap(*node, *each, lasts).await,
+            FaultAction::Flap(node, interval) => return self.flap(*node, *interval, lasts).await,
             FaultAction::SlowSync(nodes, delay) => {
                 let faults = Faults {
                     sync_delay_ms: u64::try_from(delay.as_millis()).unwrap_or(u64::MAX),
                     ..Faults::default()
                 };
-                self.fail(nodes, faults)?;
+                self.set_faults(nodes, faults)?;
             }
             FaultAction::Full(nodes) => {
                 let faults = Faults { full: true, ..Faults::default() };
-                self.fail(nodes, faults)?;
+                self.set_faults(nodes, faults)?;
             }
             FaultAction::Clock(node, offset_ms) => {
                 let faults = Faults { clock_offset_ms: *offset_ms, ..Faults::default() };
-                self.fail(&[*node], faults)?;
+                self.set_faults(&[*node], faults)?;
             }
         }
+
         self.wait(lasts).await;
         Ok(())
     }
@@ -344,25 +378,32 @@ impl<'a> Run<'a> {
                 Ok(())
             }
             FaultAction::Isolate(node) | FaultAction::Flap(node, _) => self.nodes.set_isolated(*node, false),
-            FaultAction::SlowSync(nodes, _) | FaultAction::Full(nodes) => self.fail(nodes, Faults::default()),
-            FaultAction::Clock(node, _) => self.fail(&[*node], Faults::default()),
+            FaultAction::SlowSync(nodes, _) | FaultAction::Full(nodes) => {
+                self.set_faults(nodes, Faults::default())
+            }
+            FaultAction::Clock(node, _) => self.set_faults(&[*node], Faults::default()),
         }
     }
 
-    fn fail(&self, nodes: &[usize], faults: Faults) -> io::Result<()> {
-        let mut nodes = nodes.iter();
-        nodes.try_for_each(|node| self.nodes.fail(*node, faults))
+    /// Replaces the disk and clock faults of these nodes.
+    fn set_faults(&self, nodes: &[usize], faults: Faults) -> io::Result<()> {
+        for node in nodes {
+            self.nodes.fail(*node, faults)?;
+        }
+        Ok(())
     }
 
-    async fn restart(&mut self, nodes: &[usize]) -> io::Result<()> {
+    /// Restarts one node at a time. A node that is not ready again in time is a violation.
+    async fn rolling_restart(&mut self, nodes: &[usize]) -> io::Result<()> {
         for node in nodes {
             if self.is_stopped() {
                 break;
             }
             self.nodes.restart(*node).await?;
-            let end = Instant::now() + READY_WITHIN;
+
+            let deadline = Instant::now() + READY_WITHIN;
             while let Err(why) = settled::node(&self.target, &self.names, *node).await {
-                if Instant::now() > end {
+                if Instant::now() > deadline {
                     self.violations.push(format!("after a restart: {why}"));
                     break;
                 }
@@ -374,30 +415,32 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    async fn flap(&mut self, node: usize, each: Duration, lasts: Duration) -> io::Result<()> {
-        let end = Instant::now() + lasts;
+    /// Alternately isolates and reconnects a node, for `interval` each.
+    async fn flap(&mut self, node: usize, interval: Duration, lasts: Duration) -> io::Result<()> {
+        let deadline = Instant::now() + lasts;
         let mut isolated = true;
-        while Instant::now() < end && !self.is_stopped() {
+        while Instant::now() < deadline && !self.is_stopped() {
             self.nodes.set_isolated(node, isolated)?;
-            self.wait(each).await;
+            self.wait(interval).await;
             isolated = !isolated;
         }
         Ok(())
     }
 
-    /// Ends all faults and waits until every replica is ready.
+    /// Ends all faults and waits until every replica is ready. Exceeding the time limit is a violation.
     async fn heal(&mut self) {
         self.set_activity("ending all faults");
         self.nodes.heal_links();
         self.interrupted = self.is_stopped();
         self.healed = self.target.moment();
-        let end = Instant::now() + READY_WITHIN;
+
+        let deadline = Instant::now() + READY_WITHIN;
         loop {
             self.restart_ended_nodes();
             self.show_progress();
             match settled::ready(&self.target, &self.names).await {
                 Ok(()) => break,
-                Err(why) if Instant::now() > end => {
+                Err(why) if Instant::now() > deadline => {
                     let limit = READY_WITHIN.as_secs();
                     self.violations.push(format!("{limit} s after the last fault: {why}"));
                     break;
@@ -405,6 +448,7 @@ impl<'a> Run<'a> {
                 Err(_) => tokio::time::sleep(POLL).await,
             }
         }
+
         tokio::time::sleep(CLIENTS_CONTINUE).await;
     }
 
@@ -415,16 +459,19 @@ impl<'a> Run<'a> {
         self.watcher.shutdown().await;
         let history = self.mix.stop().await;
         let ended = self.target.moment();
-        set_activity(self.show, "reading all keys");
-        let client = self.plan.mix.clients;
-        let finals = final_reads(&self.target, &history, client, READ_WITHIN).await;
-        let finals = finals.map_err(failed)?;
-        set_activity(self.show, "comparing the replicas");
+
+        set_activity(self.progress, "reading all keys");
+        let final_reader = self.plan.mix.clients;
+        let finals =
+            final_reads(&self.target, &history, final_reader, READ_WITHIN).await.map_err(to_io_error)?;
+
+        set_activity(self.progress, "comparing the replicas");
         self.violations.extend(settled::differences(&self.target, &self.names).await);
-        for (node, how) in self.nodes.ended() {
+        for (node, exit_status) in self.nodes.ended() {
             let name = &self.names[node];
-            self.violations.push(format!("{name} ended unexpectedly at the end ({how})"));
+            self.violations.push(format!("{name} ended unexpectedly at the end ({exit_status})"));
         }
+
         Ok(Findings {
             seed: self.plan.mix.seed,
             nodes: self.names,
@@ -450,10 +497,10 @@ impl<'a> Run<'a> {
 
     /// Restarts nodes that ended unexpectedly, so that the run can continue, and records this as a violation.
     fn restart_ended_nodes(&mut self) {
-        for (node, how) in self.nodes.ended() {
+        for (node, exit_status) in self.nodes.ended() {
             let name = &self.names[node];
-            let at = self.target.moment().0 / 1_000;
-            self.violations.push(format!("{name} ended unexpectedly at {at} ms ({how})"));
+            let at_ms = self.target.moment().0 / 1_000;
+            self.violations.push(format!("{name} ended unexpectedly at {at_ms} ms ({exit_status})"));
             if let Err(error) = self.nodes.start(&[node]) {
                 self.violations.push(format!("{name} could not be restarted: {error}"));
             }
@@ -462,16 +509,16 @@ impl<'a> Run<'a> {
 
     fn set_activity(&self, activity: impl Into<String>) {
         let activity = activity.into();
-        self.show.send_modify(|now| now.activity = activity);
+        self.progress.send_modify(|current| current.activity = activity);
     }
 
     fn show_progress(&self) {
-        let (leader_changes, shards) = self.observed_leaders.counts();
-        self.show.send_modify(|now| {
-            now.elapsed = self.target.started.elapsed();
-            now.progress = self.mix.progress();
-            now.leader_changes = leader_changes;
-            now.shards = shards;
+        let counts = self.observed_leaders.counts();
+        self.progress.send_modify(|current| {
+            current.elapsed = self.target.started.elapsed();
+            current.progress = self.mix.progress();
+            current.leader_changes = counts.leader_changes;
+            current.shards = counts.shards;
         });
     }
 
@@ -482,8 +529,10 @@ impl<'a> Run<'a> {
     }
 
     /// Waits until this time after the start of the run. Returns false if the run was stopped.
+    ///
+    /// Meanwhile restarts nodes that ended, publishes the progress, and measures how late its own timers fire.
     async fn wait_until(&mut self, elapsed: Duration) -> bool {
-        let end = self.target.started + elapsed;
+        let deadline = self.target.started + elapsed;
         loop {
             self.restart_ended_nodes();
             self.show_progress();
@@ -491,10 +540,11 @@ impl<'a> Run<'a> {
                 return false;
             }
             let now = Instant::now();
-            if now >= end {
+            if now >= deadline {
                 return true;
             }
-            let until = end.min(now + POLL);
+
+            let until = deadline.min(now + POLL);
             tokio::select! {
                 biased;
                 _ = self.stop.wait_for(|stop| *stop) => return false,

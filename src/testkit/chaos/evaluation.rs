@@ -1,4 +1,16 @@
-//! The findings of a chaos run and their evaluation. Pure.
+//! Decides the verdict of a chaos run from the findings of `driver.rs` and the result of `check.rs`. Pure.
+//!
+//! The first rule that applies gives the verdict:
+//!
+//! 1. **Inconsistent** (`violated_guarantees`): the history is not linearizable, an acknowledged write is lost, the
+//!    driver recorded a violation, or a key could not be read at the end. So a crashed node or a cluster that does
+//!    not recover gets this verdict even if all responses were correct.
+//! 2. **Inconclusive** (`missing_evidence`): the checker could not decide, no fault was injected, too few writes were
+//!    acknowledged, or no read succeeded.
+//! 3. **Consistent** otherwise.
+//!
+//! Periods without writes, failed splits and moves, skipped faults, late timers and an early stop are only reported.
+//! Next, `report/mod.rs` shows the verdict, and `src/cli/chaos.rs` turns it into the exit code.
 
 use std::time::Duration;
 
@@ -11,9 +23,9 @@ use crate::mix::lost;
 use crate::mix::lost::Lost;
 use crate::observed::{Answer, Asked, Moment, Observed};
 
-/// With fewer acknowledged writes, a run has no result.
+/// With fewer acknowledged writes, a run is inconclusive.
 const WRITES_MIN: usize = 100;
-/// With fewer acknowledged writes per second, a run has no result.
+/// With fewer acknowledged writes per second, a run is inconclusive.
 const WRITES_PER_SECOND_MIN: f64 = 5.0;
 
 /// A change of a shard's leader.
@@ -78,13 +90,13 @@ pub struct Findings {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Linearizability {
     Linearizable,
-    /// It is not. Contains the smallest set of requests that shows this, as lines of text.
+    /// Contains the smallest set of requests that is not linearizable, as lines of text.
     Violated(Vec<String>),
-    /// This could not be determined, with the reason.
+    /// The checker could not decide. Contains the reason.
     Undecided(String),
 }
 
-/// The result of a run.
+/// The verdict of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RunOutcome {
     /// No violation was found.
@@ -113,12 +125,12 @@ pub struct Counts {
     pub reads_failed: usize,
 }
 
-/// The result of a run with its reasons.
+/// The verdict of a run with its reasons and measurements.
 #[derive(Debug, Clone)]
 pub struct Evaluation {
-    /// The result.
+    /// The verdict.
     pub outcome: RunOutcome,
-    /// The reasons for the result. Empty if it is good.
+    /// The violated guarantees, then the missing evidence. Empty if the run is consistent.
     pub reasons: Vec<String>,
     /// Whether the history is linearizable.
     pub linearizability: Linearizability,
@@ -137,16 +149,21 @@ pub fn evaluate(findings: &Findings, linearizability: Linearizability) -> Evalua
     let counts = Counts::of(&findings.history);
     let layout = Layout::new(&findings.prefix);
     let lost = lost::lost(&findings.history, &findings.finals, &layout);
+
     let writes = Writes::of(&findings.history);
     let effects = gaps::effects(&findings.faults, &writes, findings.ended);
     let kinds = gaps::by_kind(&findings.faults, &effects);
+
     let violated_guarantees = violated_guarantees(findings, &linearizability, &lost);
     let missing_evidence = missing_evidence(findings, &linearizability, &counts);
-    let outcome = match (violated_guarantees.is_empty(), missing_evidence.is_empty()) {
-        (false, _) => RunOutcome::Inconsistent,
-        (true, false) => RunOutcome::Inconclusive,
-        (true, true) => RunOutcome::Consistent,
+    let outcome = if !violated_guarantees.is_empty() {
+        RunOutcome::Inconsistent
+    } else if !missing_evidence.is_empty() {
+        RunOutcome::Inconclusive
+    } else {
+        RunOutcome::Consistent
     };
+
     Evaluation {
         outcome,
         reasons: violated_guarantees.into_iter().chain(missing_evidence).collect(),
@@ -158,42 +175,44 @@ pub fn evaluate(findings: &Findings, linearizability: Linearizability) -> Evalua
     }
 }
 
+/// The reasons to call the run inconsistent.
 fn violated_guarantees(findings: &Findings, linearizability: &Linearizability, lost: &Lost) -> Vec<String> {
-    let mut violated_guarantees = Vec::new();
+    let mut reasons = Vec::new();
     if let Linearizability::Violated(_) = linearizability {
-        violated_guarantees.push("the responses are not linearizable".to_owned());
+        reasons.push("the responses are not linearizable".to_owned());
     }
     if lost.writes > 0 {
-        violated_guarantees.push(format!("{} acknowledged writes are lost", lost.writes));
+        reasons.push(format!("{} acknowledged writes are lost", lost.writes));
     }
-    violated_guarantees.extend(findings.violations.iter().cloned());
-    let unread = findings.finals.iter().filter(|read| !matches!(read.answer, Answer::Found(..))).count();
-    if unread > 0 {
-        violated_guarantees.push(format!("{unread} keys could not be read at the end"));
+    reasons.extend(findings.violations.iter().cloned());
+
+    let unreadable = findings.finals.iter().filter(|read| !matches!(read.answer, Answer::Found(..))).count();
+    if unreadable > 0 {
+        reasons.push(format!("{unreadable} keys could not be read at the end"));
     }
-    violated_guarantees
+    reasons
 }
 
-/// The reasons why the run has no result although no violation was found.
+/// The reasons to call the run inconclusive, unless it violated a guarantee.
 fn missing_evidence(findings: &Findings, linearizability: &Linearizability, counts: &Counts) -> Vec<String> {
-    let mut missing_evidence = Vec::new();
+    let mut reasons = Vec::new();
     if let Linearizability::Undecided(why) = linearizability {
-        missing_evidence.push(format!("it is unknown whether the responses are linearizable: {why}"));
+        reasons.push(format!("it is unknown whether the responses are linearizable: {why}"));
     }
     if findings.faults.is_empty() {
-        missing_evidence.push("no fault was injected".to_owned());
+        reasons.push("no fault was injected".to_owned());
     }
+
     let seconds = findings.ended.0 as f64 / 1_000_000.0;
-    let rate = counts.acknowledged as f64 / seconds.max(0.001);
-    if counts.acknowledged < WRITES_MIN || rate < WRITES_PER_SECOND_MIN {
+    let writes_per_second = counts.acknowledged as f64 / seconds.max(0.001);
+    if counts.acknowledged < WRITES_MIN || writes_per_second < WRITES_PER_SECOND_MIN {
         let count = counts.acknowledged;
-        missing_evidence
-            .push(format!("{count} acknowledged writes in {seconds:.0} s are too few for a result"));
+        reasons.push(format!("{count} acknowledged writes in {seconds:.0} s are too few for a result"));
     }
     if counts.reads == 0 {
-        missing_evidence.push("no read succeeded".to_owned());
+        reasons.push("no read succeeded".to_owned());
     }
-    missing_evidence
+    reasons
 }
 
 impl Counts {
@@ -202,8 +221,9 @@ impl Counts {
         let mut counts = Counts::default();
         for observed in history {
             counts.requests += 1;
+
             let is_write = matches!(observed.asked, Asked::Write(_));
-            let counted = match &observed.answer {
+            let counter = match &observed.answer {
                 Answer::Found(..) | Answer::Scanned { .. } => &mut counts.reads,
                 Answer::Wrote(WriteAnswer::Done { .. }, _) => &mut counts.acknowledged,
                 Answer::Wrote(..) => &mut counts.conditions_failed,
@@ -212,14 +232,14 @@ impl Counts {
                 Answer::Refused if is_write => &mut counts.refused,
                 Answer::Refused => &mut counts.reads_failed,
             };
-            *counted += 1;
+            *counter += 1;
         }
         counts
     }
 }
 
 impl RunOutcome {
-    /// The result as a sentence.
+    /// The verdict as a sentence, for the terminal and the report.
     pub fn sentence(self) -> &'static str {
         match self {
             RunOutcome::Consistent => "Linearizable, and no acknowledged write is lost",
@@ -246,14 +266,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn each_violated_guarantee_makes_the_run_inconsistent() {
         let findings = findings(StoreFault::None, 1).await;
-        let violated_guarantees = Linearizability::Violated(vec!["c1 read the past".to_owned()]);
-        assert_eq!(evaluate(&findings, violated_guarantees).outcome, RunOutcome::Inconsistent);
+        let violated = Linearizability::Violated(vec!["c1 read the past".to_owned()]);
+        assert_eq!(evaluate(&findings, violated).outcome, RunOutcome::Inconsistent);
         let mut ended = findings.clone();
         ended.violations.push("n2 ended unexpectedly".to_owned());
         assert_eq!(evaluate(&ended, Linearizability::Linearizable).outcome, RunOutcome::Inconsistent);
-        let mut unread = findings;
-        unread.finals[0].answer = Answer::Unknown;
-        assert_eq!(evaluate(&unread, Linearizability::Linearizable).outcome, RunOutcome::Inconsistent);
+        let mut unreadable = findings;
+        unreadable.finals[0].answer = Answer::Unknown;
+        assert_eq!(evaluate(&unreadable, Linearizability::Linearizable).outcome, RunOutcome::Inconsistent);
     }
 
     #[tokio::test(start_paused = true)]

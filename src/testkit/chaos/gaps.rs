@@ -1,6 +1,9 @@
 //! Measures how long writes were interrupted by each fault. Pure.
+//!
+//! These measurements appear in the report and the summary. They do not affect the verdict.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use quorate_base::types::request::WriteAnswer;
 
@@ -84,50 +87,54 @@ impl Writes {
                 writes.acknowledged.push(observed.ended);
             }
         }
+
         writes.acknowledged.sort_unstable();
         writes
     }
 
+    /// The duration of the slowest write that ended within `[from, to)`.
     fn longest_wait_us(&self, from: Moment, to: Moment) -> u64 {
-        let waits = self.waits.iter();
-        let ended = waits.filter(|(_, ended)| (from..to).contains(ended));
-        let lengths = ended.map(|(began, ended)| ended.0 - began.0);
-        lengths.max().unwrap_or_default()
+        let in_window = self.waits.iter().filter(|(_, ended)| (from..to).contains(ended));
+        in_window.map(|(began, ended)| ended.0 - began.0).max().unwrap_or_default()
+    }
+
+    /// The time from `fault_ended` to the next acknowledged write, if there is one.
+    fn recovery_us(&self, fault_ended: Moment) -> Option<u64> {
+        let index = self.acknowledged.partition_point(|moment| *moment < fault_ended);
+        let next_write = self.acknowledged.get(index)?;
+        Some(next_write.0 - fault_ended.0)
     }
 }
 
-/// Computes the effect of each fault. The run ended at `end`.
+/// Computes the effect of each fault. A fault's window lasts until the next fault starts, or until the run's `end`.
 pub fn effects(faults: &[InjectedFault], writes: &Writes, end: Moment) -> Vec<Effect> {
-    let nexts = faults.iter().skip(1).map(|fault| fault.began);
-    let windows = faults.iter().zip(nexts.chain([end]));
-    let all = &writes.acknowledged;
-    windows
-        .map(|(fault, next)| {
-            let (from, to) = longest_gap(all, fault.began, next);
-            let after = all.partition_point(|moment| *moment < fault.ended);
-            let back = all.get(after);
-            Effect {
-                from,
-                to,
-                wait_us: writes.longest_wait_us(fault.began, next),
-                recovery_us: back.map(|moment| moment.0 - fault.ended.0),
-            }
-        })
-        .collect()
+    let mut effects = Vec::with_capacity(faults.len());
+    for (index, fault) in faults.iter().enumerate() {
+        let window_end = faults.get(index + 1).map_or(end, |next| next.began);
+        let gap = longest_gap(&writes.acknowledged, fault.began, window_end);
+        effects.push(Effect {
+            from: gap.start,
+            to: gap.end,
+            wait_us: writes.longest_wait_us(fault.began, window_end),
+            recovery_us: writes.recovery_us(fault.ended),
+        });
+    }
+    effects
 }
 
 /// The longest period without an acknowledged write within `[from, to)`. Periods that overlap the boundaries
 /// are cut off there, because they have other causes.
-fn longest_gap(acknowledged: &[Moment], from: Moment, to: Moment) -> (Moment, Moment) {
-    let inside = acknowledged.iter().copied();
-    let inside = inside.filter(|moment| (from..to).contains(moment));
-    let mut last = from;
-    let mut longest = (from, from);
-    for moment in inside.chain([to.max(from)]) {
-        if moment.0 - last.0 > longest.1.0 - longest.0.0 {
-            longest = (last, moment);
+fn longest_gap(acknowledged: &[Moment], from: Moment, to: Moment) -> Range<Moment> {
+    let in_window = acknowledged.iter().copied().filter(|moment| (from..to).contains(moment));
+    let gap_ends = in_window.chain([to.max(from)]);
+
+    let mut gap_start = from;
+    let mut longest = from..from;
+    for gap_end in gap_ends {
+        if gap_end.0 - gap_start.0 > longest.end.0 - longest.start.0 {
+            longest = gap_start..gap_end;
         }
-        last = moment;
+        gap_start = gap_end;
     }
     longest
 }
@@ -138,23 +145,26 @@ pub fn by_kind(faults: &[InjectedFault], effects: &[Effect]) -> Vec<KindSummary>
     for (fault, effect) in faults.iter().zip(effects) {
         kinds.entry(fault.kind).or_default().push((fault, effect));
     }
-    let rows = kinds.into_iter().map(|(kind, of_kind)| {
-        let lasted = of_kind.iter().map(|(fault, _)| fault.ended.0 - fault.began.0);
-        let gaps: Vec<u64> = of_kind.iter().map(|(_, effect)| effect.gap_us()).collect();
-        let waits: Vec<u64> = of_kind.iter().map(|(_, effect)| effect.wait_us).collect();
-        let backs: Option<Vec<u64>> = of_kind.iter().map(|(_, effect)| effect.recovery_us).collect();
-        KindSummary {
-            kind,
-            times: of_kind.len(),
-            lasted_us: median(lasted.collect()),
-            gap_worst_us: gaps.iter().copied().max().unwrap_or_default(),
-            gap_median_us: median(gaps),
-            wait_worst_us: waits.iter().copied().max().unwrap_or_default(),
-            wait_median_us: median(waits),
-            recovery_worst_us: backs.map(|backs| backs.into_iter().max().unwrap_or_default()),
-        }
-    });
-    rows.collect()
+
+    kinds.into_iter().map(|(kind, faults)| summarize(kind, &faults)).collect()
+}
+
+fn summarize(kind: Kind, faults: &[(&InjectedFault, &Effect)]) -> KindSummary {
+    let durations = faults.iter().map(|(fault, _)| fault.ended.0 - fault.began.0);
+    let gaps: Vec<u64> = faults.iter().map(|(_, effect)| effect.gap_us()).collect();
+    let waits: Vec<u64> = faults.iter().map(|(_, effect)| effect.wait_us).collect();
+    let recoveries: Option<Vec<u64>> = faults.iter().map(|(_, effect)| effect.recovery_us).collect();
+
+    KindSummary {
+        kind,
+        times: faults.len(),
+        lasted_us: median(durations.collect()),
+        gap_worst_us: gaps.iter().copied().max().unwrap_or_default(),
+        gap_median_us: median(gaps),
+        wait_worst_us: waits.iter().copied().max().unwrap_or_default(),
+        wait_median_us: median(waits),
+        recovery_worst_us: recoveries.map(|recoveries| recoveries.into_iter().max().unwrap_or_default()),
+    }
 }
 
 /// The median; of an even number of values, the lower one.

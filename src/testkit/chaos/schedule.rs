@@ -1,4 +1,7 @@
 //! Plans all faults and changes of a run from its seed. Pure.
+//!
+//! `driver.rs` injects the faults, and `changer.rs` requests the changes. The order of the random draws determines
+//! which schedule a seed gives.
 
 use std::time::Duration;
 
@@ -44,44 +47,56 @@ pub struct Schedule {
 }
 
 /// Time before the first fault, to measure the healthy cluster.
-const CALM: Duration = Duration::from_secs(3);
-/// Minimum and maximum time between two changes.
-const CHANGE_MS: (u64, u64) = (1_500, 4_000);
+const FIRST_FAULT_DELAY: Duration = Duration::from_secs(3);
+/// Minimum time between two changes.
+const CHANGE_INTERVAL_MS_MIN: u64 = 1_500;
+/// The time between two changes is below this limit.
+const CHANGE_INTERVAL_MS_MAX: u64 = 4_000;
 
 /// Plans a run of `duration`. There must be at least one kind.
 pub fn schedule(seed: u64, kinds: &[Kind], nodes: usize, duration: Duration) -> Schedule {
     assert!(!kinds.is_empty() && nodes > 0);
+
     let mut randomness = Seeded::new(seed);
+    let faults = plan_faults(kinds, nodes, duration, &mut randomness);
+    let changes = plan_changes(duration, &mut randomness);
+    Schedule { faults, changes }
+}
+
+fn plan_faults(kinds: &[Kind], nodes: usize, duration: Duration, randomness: &mut Seeded) -> Vec<Planned> {
     let mut faults = Vec::new();
-    let mut deck = Vec::new();
-    let mut at = CALM.min(duration / 5);
+    let mut unused_kinds = Vec::new();
+    let mut at = FIRST_FAULT_DELAY.min(duration / 5);
     loop {
-        if deck.is_empty() {
-            deck = shuffled(kinds, &mut randomness);
+        // Every kind is used once before any kind is repeated.
+        if unused_kinds.is_empty() {
+            unused_kinds = shuffled(kinds, randomness);
         }
-        let Some(kind) = deck.pop() else { break };
-        let planned = plan(kind, nodes, at, &mut randomness);
-        let quiet = Duration::from_millis(1_000 + randomness.below(2_000));
+        let Some(kind) = unused_kinds.pop() else { break };
+        let planned = plan_fault(kind, nodes, at, randomness);
+        let pause = Duration::from_millis(1_000 + randomness.below(2_000));
+
         // A fault that would end too late is left out, unless it is the first.
         let end = at + planned.lasts;
         if end > duration && !faults.is_empty() {
             break;
         }
         faults.push(planned);
-        at = end + quiet;
+        at = end + pause;
     }
-    Schedule { faults, changes: changes(&mut randomness, duration) }
+    faults
 }
 
-fn plan(kind: Kind, nodes: usize, at: Duration, randomness: &mut Seeded) -> Planned {
-    let all: Vec<usize> = (0..nodes).collect();
-    let (least, most) = lasts_ms(kind, nodes);
+fn plan_fault(kind: Kind, nodes: usize, at: Duration, randomness: &mut Seeded) -> Planned {
+    let all_nodes: Vec<usize> = (0..nodes).collect();
+    let (min_ms, max_ms) = lasts_ms(kind, nodes);
+
     Planned {
         at,
-        lasts: Duration::from_millis(least + randomness.below(most - least + 1)),
+        lasts: Duration::from_millis(min_ms + randomness.below(max_ms - min_ms + 1)),
         fault: Fault {
             kind,
-            order: shuffled(&all, randomness),
+            order: shuffled(&all_nodes, randomness),
             leader_first: kind.is_of_leader() || randomness.below(3) == 0,
             strength: randomness.below(1_000),
         },
@@ -108,15 +123,16 @@ fn lasts_ms(kind: Kind, nodes: usize) -> (u64, u64) {
     }
 }
 
-fn changes(randomness: &mut Seeded, duration: Duration) -> Vec<Change> {
+fn plan_changes(duration: Duration, randomness: &mut Seeded) -> Vec<Change> {
     let mut changes = Vec::new();
     let mut at = Duration::ZERO;
     loop {
-        let (least, most) = CHANGE_MS;
-        at += Duration::from_millis(least + randomness.below(most - least));
+        let jitter_ms = randomness.below(CHANGE_INTERVAL_MS_MAX - CHANGE_INTERVAL_MS_MIN);
+        at += Duration::from_millis(CHANGE_INTERVAL_MS_MIN + jitter_ms);
         if at >= duration {
             return changes;
         }
+
         let kind = match randomness.below(5) {
             0 => ChangeKind::Split,
             1..3 => ChangeKind::MoveLeader,
@@ -127,13 +143,14 @@ fn changes(randomness: &mut Seeded, duration: Duration) -> Vec<Change> {
     }
 }
 
-fn shuffled<T: Clone>(things: &[T], randomness: &mut Seeded) -> Vec<T> {
-    let mut things = things.to_vec();
-    for last in (1..things.len()).rev() {
+/// A Fisher-Yates shuffle.
+fn shuffled<T: Clone>(items: &[T], randomness: &mut Seeded) -> Vec<T> {
+    let mut items = items.to_vec();
+    for last in (1..items.len()).rev() {
         let index = usize::try_from(randomness.below(last as u64 + 1)).unwrap_or_default();
-        things.swap(last, index);
+        items.swap(last, index);
     }
-    things
+    items
 }
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
 //! Observes the leaders of all shards by polling every node.
+//!
+//! `driver.rs` uses the observations to aim faults at a leader, and the report shows them. They do not affect the verdict.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -13,11 +15,12 @@ use quorate_base::types::{GroupId, ShardId};
 
 use crate::chaos::evaluation::LeaderChange;
 use crate::mix::Target;
+use crate::observed::Moment;
 
 /// Interval between polls.
-const INTERVAL: Duration = Duration::from_millis(150);
+const POLL_INTERVAL: Duration = Duration::from_millis(150);
 /// Timeout of one poll, so that a paused node does not delay the others.
-const PATIENCE: Duration = Duration::from_millis(300);
+const POLL_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The observed leaders. Clones share the same data.
 #[derive(Debug, Clone, Default)]
@@ -25,102 +28,131 @@ pub struct ObservedLeaders {
     inner: Arc<Mutex<Inner>>,
 }
 
+/// The numbers for the progress line.
+#[derive(Debug, Clone, Copy)]
+pub struct LeaderCounts {
+    pub leader_changes: usize,
+    pub shards: usize,
+}
+
+/// Consistent after each statement, so a poisoned lock is harmless.
 #[derive(Debug, Default)]
 struct Inner {
     /// The newest observed term of each shard, with its leader.
-    leads: BTreeMap<ShardId, (u64, Option<usize>)>,
+    current: BTreeMap<ShardId, Leadership>,
     /// The last known leader of each shard. A period without a leader does not count as a change.
-    last: BTreeMap<ShardId, usize>,
-    changes: usize,
+    last_leader: BTreeMap<ShardId, usize>,
+    leader_changes: usize,
     log: Vec<LeaderChange>,
+}
+
+/// The leader of a shard in one term.
+#[derive(Debug, Clone, Copy)]
+struct Leadership {
+    term: u64,
+    /// The index of the node. `None`: no responding node reported itself as the leader.
+    leader: Option<usize>,
 }
 
 impl ObservedLeaders {
     /// The node that leads the most shards; the first one if several do.
     pub fn leader(&self) -> Option<usize> {
-        let mut counts: BTreeMap<usize, usize> = BTreeMap::new();
-        for (_, leader) in self.with(|inner| inner.leads.clone()).into_values() {
-            if let Some(node) = leader {
-                *counts.entry(node).or_default() += 1;
-            }
+        let current = self.inner.locked().current.clone();
+        let mut shards_led: BTreeMap<usize, usize> = BTreeMap::new();
+        for node in current.into_values().filter_map(|leadership| leadership.leader) {
+            *shards_led.entry(node).or_default() += 1;
         }
-        let most = counts.values().copied().max()?;
-        let mut nodes = counts.into_iter();
-        nodes.find(|(_, count)| *count == most).map(|(node, _)| node)
+
+        let most = shards_led.values().copied().max()?;
+        shards_led.into_iter().find(|(_, count)| *count == most).map(|(node, _)| node)
     }
 
     /// The number of leader changes and of shards.
-    pub fn counts(&self) -> (usize, usize) {
-        self.with(|inner| (inner.changes, inner.leads.len()))
+    pub fn counts(&self) -> LeaderCounts {
+        let inner = self.inner.locked();
+        LeaderCounts { leader_changes: inner.leader_changes, shards: inner.current.len() }
     }
 
     /// All observed changes in order.
     pub fn log(&self) -> Vec<LeaderChange> {
-        self.with(|inner| inner.log.clone())
+        self.inner.locked().log.clone()
     }
 
-    fn with<T>(&self, action: impl FnOnce(&mut Inner) -> T) -> T {
-        // The data is consistent after each statement.
-        action(&mut self.inner.locked())
-    }
+    /// Records one poll of all nodes. `None`: a node did not respond.
+    fn record_poll(&self, at: Moment, statuses: &[Option<NodeStatus>]) {
+        let reported = newest_leaderships(statuses);
 
-    /// Processes the status of all nodes. `None`: a node did not respond.
-    fn take(&self, target: &Target, statuses: &[Option<NodeStatus>]) {
-        let at = target.moment();
-        let mut reported: BTreeMap<ShardId, (u64, Option<usize>)> = BTreeMap::new();
-        for (node, status) in statuses.iter().enumerate() {
-            for group in status.iter().flat_map(|status| &status.groups) {
-                let GroupId::Shard(shard) = group.group else {
-                    continue;
-                };
-                // Only the node's own role counts, because other nodes may have outdated information.
-                let leader = group.has_role(RaftRole::Leader).then_some(node);
-                let known = reported.entry(shard).or_insert((group.term, leader));
-                if group.term > known.0 {
-                    *known = (group.term, leader);
-                } else if group.term == known.0 {
-                    known.1 = known.1.or(leader);
-                }
+        let mut inner = self.inner.locked();
+        for (shard, leadership) in reported {
+            inner.record(at, shard, leadership);
+        }
+    }
+}
+
+impl Inner {
+    fn record(&mut self, at: Moment, shard: ShardId, reported: Leadership) {
+        // The nodes with the newest term may have missed this poll.
+        let known = self.current.get(&shard).copied();
+        if known.is_some_and(|known| known.term > reported.term) {
+            return;
+        }
+        self.current.insert(shard, reported);
+
+        if let Some(node) = reported.leader {
+            let previous = self.last_leader.insert(shard, node);
+            if previous.is_some_and(|previous| previous != node) {
+                self.leader_changes += 1;
             }
         }
-        self.with(|inner| {
-            for (shard, (term, leader)) in reported {
-                let known = inner.leads.get(&shard).copied();
-                if known.is_some_and(|(newest, _)| newest > term) {
-                    continue;
-                }
-                inner.leads.insert(shard, (term, leader));
-                if let Some(node) = leader {
-                    let before = inner.last.insert(shard, node);
-                    inner.changes += usize::from(before.is_some_and(|before| before != node));
-                }
-                if known.map(|(_, leader)| leader) != Some(leader) {
-                    inner.log.push(LeaderChange { at, shard: shard.to_string(), node: leader });
-                }
-            }
-        });
+
+        if known.is_none_or(|known| known.leader != reported.leader) {
+            self.log.push(LeaderChange { at, shard: shard.to_string(), node: reported.leader });
+        }
     }
+}
+
+/// The newest term that any node reports for each shard, with the leader of that term.
+fn newest_leaderships(statuses: &[Option<NodeStatus>]) -> BTreeMap<ShardId, Leadership> {
+    let mut newest: BTreeMap<ShardId, Leadership> = BTreeMap::new();
+    for (node, status) in statuses.iter().enumerate() {
+        let Some(status) = status else { continue };
+        for group in &status.groups {
+            let GroupId::Shard(shard) = group.group else { continue };
+
+            // Only the node's own role counts, because other nodes may have outdated information.
+            let leader = if group.has_role(RaftRole::Leader) { Some(node) } else { None };
+            let reported = Leadership { term: group.term, leader };
+
+            let known = newest.entry(shard).or_insert(reported);
+            if reported.term > known.term {
+                *known = reported;
+            } else if reported.term == known.term {
+                known.leader = known.leader.or(leader);
+            }
+        }
+    }
+    newest
 }
 
 /// Polls the nodes until the future is dropped.
 pub async fn watch(target: Target, observed_leaders: ObservedLeaders) {
     loop {
-        let statuses = statuses(&target, false, PATIENCE).await;
-        observed_leaders.take(&target, &statuses);
-        tokio::time::sleep(INTERVAL).await;
+        let statuses = statuses(&target, false, POLL_TIMEOUT).await;
+        observed_leaders.record_poll(target.moment(), &statuses);
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Requests the status of each node once. `None`: no response in time.
-pub async fn statuses(target: &Target, state_hash: bool, patience: Duration) -> Vec<Option<NodeStatus>> {
-    let asked = target.addresses.iter().map(|address| async move {
+pub async fn statuses(target: &Target, state_hash: bool, timeout: Duration) -> Vec<Option<NodeStatus>> {
+    let requests = target.addresses.iter().map(|address| async move {
         let request = AdminRequest::status(StatusQuery { state_hash });
-        let call = Call { request, deadline: patience, forwarded: false, cluster: None };
+        let call = Call { request, deadline: timeout, forwarded: false, cluster: None };
         let answer = target.channel.address(address).ask(call);
-        match tokio::time::timeout(patience, answer).await {
+        match tokio::time::timeout(timeout, answer).await {
             Ok(Ok(status)) => Some(*status),
             Ok(Err(_)) | Err(_) => None,
         }
     });
-    join_all(asked).await
+    join_all(requests).await
 }

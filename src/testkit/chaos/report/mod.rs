@@ -1,5 +1,8 @@
 //! Creates the report of a run: a single HTML file without external resources. Pure.
 //!
+//! The page begins with the verdict, which `evaluation.rs` decides and `RunOutcome::sentence` words. The main figures,
+//! the evidence of violations, the timeline (`chart.rs`) and the tables follow.
+//!
 //! All text goes through `escape`, because keys, values and error messages may contain any characters.
 
 mod series;
@@ -14,10 +17,10 @@ const STYLE: &str = include_str!("style.css");
 
 /// Delays of the run's own timers above this value are mentioned, since they are a relevant part of an
 /// election timeout.
-const LATE_SHOWN: Duration = Duration::from_millis(100);
+const TIMER_DELAY_SHOWN_MIN: Duration = Duration::from_millis(100);
 
 /// Explains the timeline and the tables.
-const READING: &str = "Requests are shown at the time of their answer. Violet bars are faults. Red areas are \
+const TIMELINE_NOTE: &str = "Requests are shown at the time of their answer. Violet bars are faults. Red areas are \
     the longest period without any acknowledged write after the start of a fault. “Longest wait” is the time that \
     one client waited for a single write, while others may have succeeded. “Recovery” is the time from the end of \
     a fault to the next acknowledged write.";
@@ -27,22 +30,26 @@ pub fn html(findings: &Findings, evaluation: &Evaluation, command: &str) -> Stri
     let mut page = String::new();
     let title = format!("quorate chaos, seed {}", findings.seed);
     let mut put = |part: &str| page.push_str(part);
+
     put("<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">");
     put("<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">");
     put(&format!("<title>{}</title>", escape(&title)));
     put(&format!("<style>{STYLE}</style></head><body><main>"));
+
     put(&format!("<h1>{}</h1>", escape(&title)));
-    put(&outcome(findings, evaluation));
+    put(&verdict_banner(findings, evaluation));
     put(&cards(findings, evaluation));
     put(&evidence(evaluation));
+
     put("<h2>Timeline</h2>");
     put(&legend(findings));
     put(&format!("<div class=\"panel\">{}</div>", chart::timeline(findings, evaluation)));
-    put(&format!("<p class=\"note\">{READING}</p>"));
+    put(&format!("<p class=\"note\">{TIMELINE_NOTE}</p>"));
     put(&overload_note(findings));
-    put(&kinds(evaluation));
-    put(&faults(findings, evaluation));
-    put(&changes(findings));
+
+    put(&kinds_table(evaluation));
+    put(&faults_table(findings, evaluation));
+    put(&changes_table(findings));
     put(&format!(
         "<h2>Repeat</h2><p>This command repeats the schedule of faults. The requests differ from run \
          to run.</p><pre>{}</pre>",
@@ -55,14 +62,14 @@ pub fn html(findings: &Findings, evaluation: &Evaluation, command: &str) -> Stri
 /// Escapes text for HTML elements and quoted attributes.
 pub(super) fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
-    for letter in text.chars() {
-        match letter {
+    for character in text.chars() {
+        match character {
             '&' => escaped.push_str("&amp;"),
             '<' => escaped.push_str("&lt;"),
             '>' => escaped.push_str("&gt;"),
             '"' => escaped.push_str("&quot;"),
             '\'' => escaped.push_str("&#39;"),
-            letter => escaped.push(letter),
+            character => escaped.push(character),
         }
     }
     escaped
@@ -77,7 +84,8 @@ pub fn seconds(us: u64) -> String {
     }
 }
 
-fn outcome(findings: &Findings, evaluation: &Evaluation) -> String {
+/// The verdict, its reasons, and how much the run tested.
+fn verdict_banner(findings: &Findings, evaluation: &Evaluation) -> String {
     let class = match evaluation.outcome {
         RunOutcome::Consistent => "good",
         RunOutcome::Inconsistent => "bad",
@@ -85,11 +93,13 @@ fn outcome(findings: &Findings, evaluation: &Evaluation) -> String {
     };
     let sentence = escape(evaluation.outcome.sentence());
     let mut html = format!("<div class=\"verdict {class}\"><strong>{sentence}</strong>");
+
     if !evaluation.reasons.is_empty() {
-        let reasons = evaluation.reasons.iter();
-        let reasons = reasons.map(|reason| format!("<li>{}</li>", escape(reason)));
-        html += &format!("<ul>{}</ul>", reasons.collect::<String>());
+        let items: String =
+            evaluation.reasons.iter().map(|reason| format!("<li>{}</li>", escape(reason))).collect();
+        html += &format!("<ul>{items}</ul>");
     }
+
     let Counts { requests, unknown, .. } = evaluation.counts;
     html += &format!(
         "<p>{requests} requests to {} nodes during {} faults; {unknown} writes with an unknown \
@@ -102,11 +112,13 @@ fn outcome(findings: &Findings, evaluation: &Evaluation) -> String {
     html
 }
 
+/// The main figures of the run.
 fn cards(findings: &Findings, evaluation: &Evaluation) -> String {
     let counts = &evaluation.counts;
     let run_s = findings.ended.0 as f64 / 1e6;
     let answered = counts.reads + counts.acknowledged + counts.conditions_failed;
     let gaps = evaluation.effects.iter().map(|effect| effect.gap_us());
+
     let cards = [
         (format!("{run_s:.0} s"), "duration"),
         (format!("{:.0}", answered as f64 / run_s.max(0.001)), "answers per second"),
@@ -117,6 +129,7 @@ fn cards(findings: &Findings, evaluation: &Evaluation) -> String {
         (findings.faults.len().to_string(), "faults"),
         (seconds(gaps.max().unwrap_or_default()), "longest period without a write"),
     ];
+
     let cards = cards.map(|(figure, what)| {
         let figure = escape(&figure);
         format!("<div class=\"card\"><b>{figure}</b><span>{what}</span></div>")
@@ -126,9 +139,10 @@ fn cards(findings: &Findings, evaluation: &Evaluation) -> String {
 
 /// Warns if the machine was overloaded, because the measurements are then not meaningful.
 fn overload_note(findings: &Findings) -> String {
-    if findings.late < LATE_SHOWN {
+    if findings.late < TIMER_DELAY_SHOWN_MIN {
         return String::new();
     }
+
     let late = seconds(u64::try_from(findings.late.as_micros()).unwrap_or(u64::MAX));
     format!(
         "<p class=\"note\">This machine was overloaded: timers of the test itself were up to {late} late. \
@@ -153,7 +167,7 @@ fn evidence(evaluation: &Evaluation) -> String {
 }
 
 fn legend(findings: &Findings) -> String {
-    let parts = [
+    let series = [
         ("--all".to_owned(), "answers"),
         ("--writes".to_owned(), "acknowledged writes"),
         ("--late".to_owned(), "latency (99th percentile)"),
@@ -162,25 +176,28 @@ fn legend(findings: &Findings) -> String {
     ];
     let nodes = findings.nodes.iter().enumerate();
     let leaders = nodes.map(|(index, name)| (format!("--n{}", index % 9), name.as_str()));
+
     let entry = |(colour, what): (String, &str)| {
         let what = escape(what);
         format!("<span><i style=\"background:var({colour})\"></i>{what}</span>")
     };
-    let parts: String = parts.into_iter().map(entry).collect();
+    let series: String = series.into_iter().map(entry).collect();
     let leaders: String = leaders.map(entry).collect();
-    format!("<div class=\"legend\">{parts}</div><div class=\"legend\">leaders: {leaders}</div>")
+    format!("<div class=\"legend\">{series}</div><div class=\"legend\">leaders: {leaders}</div>")
 }
 
-fn kinds(evaluation: &Evaluation) -> String {
+fn kinds_table(evaluation: &Evaluation) -> String {
     if evaluation.kinds.is_empty() {
         return String::new();
     }
+
     let worst = evaluation.kinds.iter().map(|kind| kind.gap_worst_us).max();
     let worst = worst.unwrap_or_default().max(1);
     let rows = evaluation.kinds.iter().map(|kind| {
-        let part = 100.0 * kind.gap_worst_us as f64 / worst as f64;
-        let back = kind.recovery_worst_us.map_or("never".to_owned(), seconds);
-        let (name, description) = (escape(kind.kind.name()), escape(kind.kind.description()));
+        let bar_percent = 100.0 * kind.gap_worst_us as f64 / worst as f64;
+        let recovery = kind.recovery_worst_us.map_or("never".to_owned(), seconds);
+        let name = escape(kind.kind.name());
+        let description = escape(kind.kind.description());
         let figures = [
             kind.times.to_string(),
             seconds(kind.lasted_us),
@@ -188,15 +205,17 @@ fn kinds(evaluation: &Evaluation) -> String {
             seconds(kind.gap_worst_us),
             seconds(kind.wait_median_us),
             seconds(kind.wait_worst_us),
-            back,
+            recovery,
         ];
+
         let figures = figures.map(|figure| format!("<td class=\"number\">{figure}</td>"));
         format!(
             "<tr><td title=\"{description}\">{name}</td>{}<td class=\"bar\"><div class=\"meter\" \
-             style=\"width:{part:.1}%\"></div></td></tr>",
+             style=\"width:{bar_percent:.1}%\"></div></td></tr>",
             figures.concat()
         )
     });
+
     format!(
         "<h2>Periods without writes by kind of fault</h2><div class=\"panel\"><table><tr><th>fault</th>\
          <th class=\"number\">count</th><th class=\"number\">duration</th><th class=\"number\">no write, \
@@ -206,13 +225,12 @@ fn kinds(evaluation: &Evaluation) -> String {
     )
 }
 
-fn faults(findings: &Findings, evaluation: &Evaluation) -> String {
-    let both = findings.faults.iter().zip(&evaluation.effects);
-    let rows = both.map(|(fault, effect)| {
-        let back = effect.recovery_us.map_or("never".to_owned(), seconds);
+fn faults_table(findings: &Findings, evaluation: &Evaluation) -> String {
+    let rows = findings.faults.iter().zip(&evaluation.effects).map(|(fault, effect)| {
+        let recovery = effect.recovery_us.map_or("never".to_owned(), seconds);
         format!(
             "<tr><td class=\"number\">{}</td><td>{}</td><td>{}</td><td class=\"number\">{}</td>\
-             <td class=\"number\">{}</td><td class=\"number\">{}</td><td class=\"number\">{back}</td></tr>",
+             <td class=\"number\">{}</td><td class=\"number\">{}</td><td class=\"number\">{recovery}</td></tr>",
             seconds(fault.began.0),
             escape(fault.kind.name()),
             escape(&fault.what),
@@ -221,6 +239,7 @@ fn faults(findings: &Findings, evaluation: &Evaluation) -> String {
             seconds(effect.wait_us),
         )
     });
+
     format!(
         "<details><summary>All faults</summary><div class=\"panel\"><table><tr>\
          <th class=\"number\">time</th><th>kind</th><th>action</th><th class=\"number\">duration</th>\
@@ -230,21 +249,23 @@ fn faults(findings: &Findings, evaluation: &Evaluation) -> String {
     )
 }
 
-fn changes(findings: &Findings) -> String {
+fn changes_table(findings: &Findings) -> String {
     if findings.changes.is_empty() {
         return String::new();
     }
+
     let rows = findings.changes.iter().map(|change| {
-        let became = match &change.refused {
+        let result = match &change.refused {
             None => "done".to_owned(),
             Some(why) => format!("<span class=\"refused\">{}</span>", escape(why)),
         };
         format!(
-            "<tr><td class=\"number\">{}</td><td>{}</td><td>{became}</td></tr>",
+            "<tr><td class=\"number\">{}</td><td>{}</td><td>{result}</td></tr>",
             seconds(change.at.0),
             escape(&change.what)
         )
     });
+
     format!(
         "<details><summary>Splits, leader transfers and moves of \
          replicas</summary><div class=\"panel\"><table>{}</table></div></details>",
