@@ -1,10 +1,14 @@
 //! Operators that an administrator requests: moving a replica, merging two shards. Pure.
+//!
+//! `node/placement/client/arrangements.rs` calls these functions and records the operator. From then on, it runs
+//! like a planned one: see `operator.rs`.
 
 use std::collections::BTreeSet;
 
 use quorate_base::types::operator::{Action, Goal, Operator};
 use quorate_base::types::policy::Policy;
 use quorate_base::types::report::DiskState;
+use quorate_base::types::shard::Replica;
 use quorate_base::types::{NodeId, ReplicaKind, ShardId, Timestamp};
 
 use crate::placement::node::Health;
@@ -19,37 +23,13 @@ pub fn move_replica(
     now: Timestamp,
     (id, from, to): (ShardId, NodeId, NodeId),
 ) -> Result<Operator, String> {
-    let shard = view.shards.get(&id);
-    let shard = shard.ok_or_else(|| format!("{id} does not exist"))?;
-    let leaving = shard.voter_on(from).or_else(|| shard.read_replica_on(from));
-    let leaving = leaving.ok_or_else(|| format!("{id} has no replica on {from}"))?;
-    if shard.read_replica_on(to).is_some() {
-        return Err(format!("{id} already has a read replica on {to}"));
-    }
-    if shard.voter_on(to).is_some() {
-        return Err(format!("{id} already has a replica on {to}"));
-    }
-    let node = view.nodes.get(&to);
-    let node = node.ok_or_else(|| format!("{to} does not exist"))?;
-    if let Err(unfit) = node.fitness(id, policy) {
-        return Err(format!("{to} {unfit}"));
-    }
-    let excluded = match leaving.id.kind() {
-        ReplicaKind::Voter => Excluded::by_labels(view.rule(shard, policy), &node.labels),
-        ReplicaKind::ReadReplica => {
-            Excluded::instead_of(view, &view.wanted_read_replicas(shard, policy), from, to)
-        }
+    let Some(shard) = view.shards.get(&id) else {
+        return Err(format!("{id} does not exist"));
     };
-    if let Some(excluded) = excluded {
-        return Err(format!("{to} {excluded}, according to the placement rule for {id}"));
-    }
-    if !node.can_receive(shard.copy_bytes()) {
-        let mebibytes = DiskState::space_for_copy(shard.copy_bytes()).div_ceil(1024 * 1024);
-        return Err(format!(
-            "{to} has too little disk space: a copy of {id} with its old versions needs {mebibytes} MiB above the reserve; \
-             free space there, or choose another node"
-        ));
-    }
+    let Some(leaving) = shard.voter_on(from).or_else(|| shard.read_replica_on(from)) else {
+        return Err(format!("{id} has no replica on {from}"));
+    };
+    check_target(view, policy, shard, leaving, to)?;
 
     let expires_ms = now.wall_ms() + policy.copy_time(shard.snapshot_bytes()).as_millis() as u64;
     Ok(Operator {
@@ -66,22 +46,18 @@ pub fn move_replica(
 
 /// Merges a shard with its right neighbour. The error says why this is not possible and what to do first.
 pub fn merge(view: &View, policy: &Policy, now: Timestamp, id: ShardId) -> Result<Operator, String> {
-    let left = view.shards.get(&id);
-    let left = left.ok_or_else(|| format!("{id} does not exist"))?;
-    let right = right_of(view, left)?;
-    check_free(view, left)?;
-    check_free(view, right)?;
-    check_rule(view, left, right)?;
-    check_nodes(view, left, right)?;
-    if let Some(silent) =
-        left.descriptor.read_replicas().find(|it| view.health(it.node, policy) >= Health::Suspect)
-    {
-        return Err(format!(
-            "{} has a read replica of {id} and does not report; retry when it is back or replaced",
-            silent.node
-        ));
-    }
+    let Some(left) = view.shards.get(&id) else {
+        return Err(format!("{id} does not exist"));
+    };
+    let right = right_neighbour(view, left)?;
+
+    check_not_busy(view, left)?;
+    check_not_busy(view, right)?;
+    check_bound_is_removable(view, left, right)?;
+    check_same_nodes(view, left, right)?;
+    check_read_replicas_report(view, policy, left)?;
     check_size(policy, left, right)?;
+
     let expires_ms = now.wall_ms() + policy.operator_time.as_millis() as u64;
     Ok(Operator {
         shard: id,
@@ -95,75 +71,124 @@ pub fn merge(view: &View, policy: &Policy, now: Timestamp, id: ShardId) -> Resul
     })
 }
 
-fn right_of<'a>(view: &'a View, left: &ShardView) -> Result<&'a ShardView, String> {
+/// Checks that the node `to` can take a replica in place of `leaving`.
+fn check_target(
+    view: &View,
+    policy: &Policy,
+    shard: &ShardView,
+    leaving: Replica,
+    to: NodeId,
+) -> Result<(), String> {
+    let id = shard.descriptor.id;
+    if shard.read_replica_on(to).is_some() {
+        return Err(format!("{id} already has a read replica on {to}"));
+    }
+    if shard.voter_on(to).is_some() {
+        return Err(format!("{id} already has a replica on {to}"));
+    }
+
+    let Some(node) = view.nodes.get(&to) else {
+        return Err(format!("{to} does not exist"));
+    };
+    if let Err(unfit) = node.fitness(id, policy) {
+        return Err(format!("{to} {unfit}"));
+    }
+
+    let excluded = match leaving.id.kind() {
+        ReplicaKind::Voter => Excluded::by_labels(view.rule(shard, policy), &node.labels),
+        ReplicaKind::ReadReplica => {
+            Excluded::instead_of(view, &view.wanted_read_replicas(shard, policy), leaving.node, to)
+        }
+    };
+    if let Some(excluded) = excluded {
+        return Err(format!("{to} {excluded}, according to the placement rule for {id}"));
+    }
+
+    if !node.can_receive(shard.copy_bytes()) {
+        let mebibytes = DiskState::space_for_copy(shard.copy_bytes()).div_ceil(1024 * 1024);
+        return Err(format!(
+            "{to} has too little disk space: a copy of {id} with its old versions needs {mebibytes} MiB above the reserve; \
+             free space there, or choose another node"
+        ));
+    }
+    Ok(())
+}
+
+fn right_neighbour<'a>(view: &'a View, left: &ShardView) -> Result<&'a ShardView, String> {
     let id = left.descriptor.id;
     let Some(end) = &left.descriptor.range.end else {
         return Err(format!("{id} is the last shard and has no right neighbour"));
     };
-    let neighbours = view.shards.values();
-    let neighbours = neighbours.filter(|shard| shard.descriptor.range.start == end);
+
+    let neighbours = view.shards.values().filter(|shard| shard.descriptor.range.start == end);
     let right = neighbours.max_by_key(|shard| shard.descriptor.epoch.bounds);
     right.ok_or_else(|| format!("the right neighbour of {id} has not been reported to placement yet; retry"))
 }
 
-fn check_free(view: &View, shard: &ShardView) -> Result<(), String> {
+fn check_not_busy(view: &View, shard: &ShardView) -> Result<(), String> {
     let id = shard.descriptor.id;
-    let mut operators = view.operators.values();
-    let takes = |it: &&Operator| it.shard == id || it.action.absorbed() == Some(id);
-    if let Some(operator) = operators.find(takes) {
+    let involves_shard =
+        |operator: &&Operator| operator.shard == id || operator.action.absorbed() == Some(id);
+    if let Some(operator) = view.operators.values().find(involves_shard) {
         return Err(format!(
             "another operator is in progress: {operator}; to cancel it, run `quorate operator cancel {}`",
             operator.shard
         ));
     }
-    match shard.learner() {
-        Some(learner) => Err(format!("a replica of {id} is being added on {}; retry later", learner.node)),
-        None => Ok(()),
+
+    if let Some(learner) = shard.learner() {
+        return Err(format!("a replica of {id} is being added on {}; retry later", learner.node));
     }
+    Ok(())
 }
 
-fn check_rule(view: &View, left: &ShardView, right: &ShardView) -> Result<(), String> {
-    let (left, right) = (&left.descriptor, &right.descriptor);
-    let mut both = left.range.clone();
-    both.end.clone_from(&right.range.end);
-    match view.wanted_bound(&both) {
+fn check_bound_is_removable(view: &View, left: &ShardView, right: &ShardView) -> Result<(), String> {
+    let left = &left.descriptor;
+    let right = &right.descriptor;
+    let mut merged_range = left.range.clone();
+    merged_range.end.clone_from(&right.range.end);
+
+    match view.wanted_bound(&merged_range) {
         Some(bound) => Err(format!("{bound}, so {} and {} cannot be merged", left.id, right.id)),
         None => Ok(()),
     }
 }
 
-fn check_nodes(view: &View, left: &ShardView, right: &ShardView) -> Result<(), String> {
+fn check_same_nodes(view: &View, left: &ShardView, right: &ShardView) -> Result<(), String> {
     let nodes = |shard: &ShardView| -> BTreeSet<NodeId> {
         shard.descriptor.replicas.iter().map(|replica| replica.node).collect()
     };
-    let (here, there) = (nodes(left), nodes(right));
-    if here == there {
+    let left_nodes = nodes(left);
+    let right_nodes = nodes(right);
+    if left_nodes == right_nodes {
         return Ok(());
     }
+
+    // Suggest a move of the right shard. Prefer nodes with similar labels: a move within a zone keeps the voters
+    // in different zones.
     let kind = |shard: &ShardView, node: &NodeId| {
         shard.descriptor.replica_on(*node).map(|replica| replica.id.kind())
     };
-    let moves = there.difference(&here).flat_map(|from| here.difference(&there).map(move |to| (from, to)));
-    // A move within a zone keeps the voters in different zones.
-    let relocation = moves
+    let sources = right_nodes.difference(&left_nodes);
+    let moves = sources.flat_map(|from| left_nodes.difference(&right_nodes).map(move |to| (from, to)));
+    let suggested_move = moves
         .filter(|(from, to)| kind(left, to) == kind(right, from))
         .min_by_key(|(from, to)| differing_labels(view, **from, **to));
 
-    let (left, right) = (left.descriptor.id, right.descriptor.id);
-    let not_together = format!(
+    let left = left.descriptor.id;
+    let right = right.descriptor.id;
+    let problem = format!(
         "{left} is on {} and {right} is on {}, but both must be on the same nodes",
-        list(&here),
-        list(&there)
+        list(&left_nodes),
+        list(&right_nodes)
     );
-    Err(match relocation {
-        Some((from, to)) => {
-            format!(
-                "{not_together}; first run `quorate shard move {right} --id --from {from} --to {to}`, and see \
-                 `quorate shard merge --help` if balancing separates them again"
-            )
-        }
-        None => format!("{not_together}; see `quorate shard explain` for each of them"),
-    })
+    match suggested_move {
+        Some((from, to)) => Err(format!(
+            "{problem}; first run `quorate shard move {right} --id --from {from} --to {to}`, and see \
+             `quorate shard merge --help` if balancing separates them again"
+        )),
+        None => Err(format!("{problem}; see `quorate shard explain` for each of them")),
+    }
 }
 
 fn differing_labels(view: &View, from: NodeId, to: NodeId) -> usize {
@@ -173,21 +198,37 @@ fn differing_labels(view: &View, from: NodeId, to: NodeId) -> usize {
     from.labels.iter().filter(|(name, value)| to.labels.get(*name) != Some(*value)).count()
 }
 
+fn check_read_replicas_report(view: &View, policy: &Policy, shard: &ShardView) -> Result<(), String> {
+    let id = shard.descriptor.id;
+    for replica in shard.descriptor.read_replicas() {
+        if view.health(replica.node, policy) >= Health::Suspect {
+            return Err(format!(
+                "{} has a read replica of {id} and does not report; retry when it is back or replaced",
+                replica.node
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Rejects a merge whose result would be split again.
 fn check_size(policy: &Policy, left: &ShardView, right: &ShardView) -> Result<(), String> {
-    let (bytes, keys) = (left.bytes + right.bytes, left.keys + right.keys);
+    let bytes = left.bytes + right.bytes;
+    let keys = left.keys + right.keys;
+
     if keys >= policy.split_keys {
         return Err(format!(
             "together they have {keys} keys, and shards are split at {} keys",
             policy.split_keys
         ));
     }
-    match bytes >= policy.split_bytes {
-        true => Err(format!(
+    if bytes >= policy.split_bytes {
+        return Err(format!(
             "together they have {bytes} bytes, and shards are split at {} bytes",
             policy.split_bytes
-        )),
-        false => Ok(()),
+        ));
     }
+    Ok(())
 }
 
 fn list(nodes: &BTreeSet<NodeId>) -> String {
@@ -198,7 +239,7 @@ fn list(nodes: &BTreeSet<NodeId>) -> String {
 #[cfg(test)]
 mod tests {
     use quorate_base::types::rule::Rule;
-    use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor};
+    use quorate_base::types::shard::{Epoch, ShardDescriptor};
     use quorate_base::types::{KeyRange, ReplicaId};
 
     use super::*;

@@ -1,19 +1,52 @@
-//! The progress of an operator: which step comes next for its shard. Pure.
+//! Decides the next step of an operator from the current state of its shard. Pure.
 //!
-//! An operator is recorded in placement's state before its first step begins, so it survives a change of
-//! placement's leader. A shard has at most one operator. The leader of the shard carries it out in *steps*,
-//! one at a time; placement sends the next step in its answers to the node's reports. The next step is not
-//! stored: it follows from the current state of the shard ([`progress`]). So a step that is sent twice,
-//! or by two leaders of placement, is still one step.
+//! An *operator* is one planned change of a shard, such as a move or a split. A shard has at most one.
+//! Placement's leader supervises the operator, and the shard's leader performs it in *steps*, one at a time.
 //!
-//! Each step is complete in itself. [`Step::AddReplica`] adds a learner, waits until it has caught up and
-//! makes it a voter. [`Step::RemoveReplica`] transfers the leadership first if the replica leads. A move adds
-//! a replica and then removes the other, so the shard never has fewer voters than before. A read replica is
-//! moved in the same way, but placement itself waits until the new one has caught up.
+//! # From plan to completion
 //!
-//! Each step names the shard's epoch for which it was decided, and a node rejects a step with an older epoch.
-//! An operator is *stale* when the shard has been changed by anything else than this operator, for instance a
-//! split or another membership change.
+//! Paths are relative to `src/cluster`.
+//!
+//! 1. **Plan.** Once a second, `node/placement/driver.rs` runs a round (`placement/round.rs`), which gets new
+//!    operators from `placement/plan/mod.rs`. The moves and merges that an administrator requests come from
+//!    `placement/manual_operators.rs` instead.
+//! 2. **Record.** The operator enters placement's replicated state (`placement/state/operators.rs`) before its
+//!    first step begins, so it survives a change of placement's leader.
+//! 3. **Send a step.** Each node reports to placement once a second (`node/agent/reporter.rs`). For the shards
+//!    that the node leads, `node/placement/observed.rs` calls [`progress`] and answers with the next steps.
+//! 4. **Perform it.** On that node, `node/agent/stepper.rs` transfers the leadership, or passes the step to
+//!    `membership.rs`, `split.rs` or `merge/mod.rs` in `node/changes`.
+//! 5. **Report.** When the step succeeds, the node reports at once, and `node/placement/client/leader.rs` records
+//!    the changed shards. Stages 3 to 5 repeat while there is a next step.
+//! 6. **End.** A round removes the operator when it is done, has timed out or cannot continue. `end_reason` in
+//!    `placement/round.rs` lists the cases.
+//!
+//! # Examples
+//!
+//! A **move** of a voter from n1 to n4 adds before it removes, so the shard never has fewer voters than before:
+//!
+//! | voters         | leader | result of [`progress`]        |
+//! |----------------|--------|-------------------------------|
+//! | n1, n2, n3     | n1     | add a replica on n4           |
+//! | n1, n2, n3, n4 | n1     | transfer the leadership to n4 |
+//! | n1, n2, n3, n4 | n4     | remove the replica on n1      |
+//! | n2, n3, n4     | n4     | done                          |
+//!
+//! The transfer is skipped if n1 does not lead. A read replica is moved in the same way, but placement itself
+//! waits until the new one has caught up.
+//!
+//! A **split** has a single step. It is done when the shard has a higher `epoch.bounds`, the version of its key
+//! range, than when the operator was planned.
+//!
+//! # Repeated and outdated steps
+//!
+//! - **The next step is not stored.** It follows from the state of the shard. So a step that is sent twice, or
+//!   by two leaders of placement, is still one step.
+//! - **Each step is complete in itself.** [`Step::AddReplica`] adds a learner, waits until it has caught up and
+//!   makes it a voter. [`Step::RemoveReplica`] transfers the leadership first if the replica leads.
+//! - **Each step names the epoch** for which it was decided. A node rejects a step for any other epoch.
+//! - **An operator is *stale*** when something else has changed its shard, for instance a split or another
+//!   membership change. A stale operator gets no further steps.
 
 use std::time::Duration;
 
@@ -27,7 +60,8 @@ use crate::placement::shard::ShardView;
 /// A replica that has not taken the leadership after this time will not take it: an election takes less than
 /// a second.
 const TRANSFER_TIME_MAX: Duration = Duration::from_secs(5);
-/// A read replica that lacks at most so many log entries can replace another one. A far one always lacks some.
+/// A read replica that lacks at most this many log entries can replace another one. The limit is not zero,
+/// because a distant replica always lags.
 const READ_REPLICA_LAG_MAX: u64 = 1_000;
 
 /// The progress of an operator.
@@ -46,35 +80,37 @@ pub fn progress(operator: &Operator, shard: &ShardView) -> Progress {
     if is_done(operator, shard) {
         return Progress::Done;
     }
-    if !is_allowed(operator, shard) {
+    if !is_on_track(operator, shard) {
         return Progress::Stale;
     }
-    Progress::Next(step(operator, shard), shard.descriptor.epoch)
+
+    Progress::Next(next_step(operator, shard), shard.descriptor.epoch)
 }
 
-/// The node that is to get a replica or the leadership and has not begun to, and how long to wait for it.
-/// A learner counts as begun.
+/// The node that has yet to accept a replica or the leadership, and how long to wait for that node. A replica
+/// counts as accepted as soon as it is a learner.
 pub fn pending_target(operator: &Operator, shard: &ShardView, policy: &Policy) -> Option<(NodeId, Duration)> {
     match operator.action {
         // Longer than for a mere transfer: the copy alone can have made the node slow.
-        Action::Move { to, .. } if step(operator, shard) == Step::TransferLeader(to) => {
+        Action::Move { to, .. } if next_step(operator, shard) == Step::TransferLeader(to) => {
             Some((to, policy.operator_time))
         }
         Action::Add { to } | Action::AddReadReplica { to } | Action::Move { to, .. } => {
-            let is_there = shard.descriptor.replica_on(to).is_some();
-            (!is_there).then_some((to, policy.operator_time))
+            let has_accepted = shard.descriptor.replica_on(to).is_some();
+            if has_accepted { None } else { Some((to, policy.operator_time)) }
         }
         Action::Transfer { to, .. } => Some((to, TRANSFER_TIME_MAX)),
         Action::Remove { .. } | Action::Split { .. } | Action::Merge { .. } => None,
     }
 }
 
-/// Whether an operator must give way because a voter is dead. It would remove a live voter in place of the dead one, or
-/// keep the shard waiting for a read replica. A copy in progress goes on, since the new voter can replace the dead one.
+/// Whether an operator must be cancelled so that a dead voter can be replaced: the operator would remove a live
+/// voter instead of the dead one, or keep the shard waiting for a read replica.
 pub fn hinders_repair(operator: &Operator, shard: &ShardView, is_dead: impl Fn(NodeId) -> bool) -> bool {
     let is_live_voter = |replica: &Replica| shard.voter_on(replica.node).is_some() && !is_dead(replica.node);
     let hinders = match &operator.action {
         Action::Move { from, .. } if from.id.is_read_replica() => true,
+        // A copy in progress continues, since the new voter can replace the dead one.
         Action::Move { from, to } => {
             is_live_voter(from) && shard.learner().is_none_or(|learner| learner.node != *to)
         }
@@ -85,6 +121,7 @@ pub fn hinders_repair(operator: &Operator, shard: &ShardView, is_dead: impl Fn(N
         | Action::Split { .. }
         | Action::Merge { .. } => false,
     };
+
     hinders && shard.voters().any(|voter| is_dead(voter.node))
 }
 
@@ -105,31 +142,34 @@ fn is_done(operator: &Operator, shard: &ShardView) -> bool {
         Action::Move { from, to } => is_gone(from) && shard.voter_on(*to).is_some(),
         Action::Transfer { to, .. } => shard.leading().is_some_and(|leading| leading.node == *to),
         Action::Split { .. } => shard.descriptor.epoch.bounds > operator.epoch.bounds,
-        // A merge gives the shard higher bounds than both shards had.
+        // A merge raises `epoch.bounds` above the values of both shards.
         Action::Merge { epoch, .. } => {
             shard.descriptor.epoch.bounds > operator.epoch.bounds.max(epoch.bounds)
         }
     }
 }
 
-/// Whether the shard differs from its planned state only by this operator's own steps.
-fn is_allowed(operator: &Operator, shard: &ShardView) -> bool {
+/// Whether the shard has changed only by this operator's own steps since the operator was planned.
+fn is_on_track(operator: &Operator, shard: &ShardView) -> bool {
     let epoch = shard.descriptor.epoch;
-    let voters = |to: Option<NodeId>| {
-        let known = shard.voters().filter(|voter| Some(voter.node) != to);
-        known.eq(operator.voters.iter().copied())
+    let has_same_bounds = epoch.bounds == operator.epoch.bounds;
+    let has_same_voters_except = |target: Option<NodeId>| {
+        let others = shard.voters().filter(|voter| Some(voter.node) != target);
+        others.eq(operator.voters.iter().copied())
     };
+
     match &operator.action {
-        Action::AddReadReplica { .. } => epoch.bounds == operator.epoch.bounds && voters(None),
+        Action::AddReadReplica { .. } | Action::Remove { .. } => {
+            has_same_bounds && has_same_voters_except(None)
+        }
         Action::Move { from, .. } if from.id.is_read_replica() => {
-            epoch.bounds == operator.epoch.bounds && voters(None)
+            has_same_bounds && has_same_voters_except(None)
         }
-        // The step of a cancelled operator can still add a read replica there, which never becomes a voter.
+        // A step of a cancelled operator can still add a read replica on the target, which never becomes a voter.
         Action::Add { to } | Action::Move { to, .. } => {
-            epoch.bounds == operator.epoch.bounds && voters(Some(*to)) && shard.read_replica_on(*to).is_none()
+            has_same_bounds && has_same_voters_except(Some(*to)) && shard.read_replica_on(*to).is_none()
         }
-        Action::Remove { .. } => epoch.bounds == operator.epoch.bounds && voters(None),
-        // Another leader was not elected because of this operator.
+        // If a third replica leads, this operator did not cause its election.
         Action::Transfer { from, to } => {
             shard.voter_on(*to).is_some() && shard.leading().is_some_and(|leading| leading.node == *from)
         }
@@ -137,7 +177,7 @@ fn is_allowed(operator: &Operator, shard: &ShardView) -> bool {
     }
 }
 
-fn step(operator: &Operator, shard: &ShardView) -> Step {
+fn next_step(operator: &Operator, shard: &ShardView) -> Step {
     match &operator.action {
         Action::Add { to } => Step::AddReplica(*to),
         Action::AddReadReplica { to } => Step::AddReadReplica(*to),

@@ -1,5 +1,8 @@
 //! One scheduling round of placement's leader: ends operators, records which nodes report, and plans. Pure:
 //! the caller applies the returned changes in order.
+//!
+//! `node/placement/observed.rs` builds the view and calls [`upkeep`], then [`planned`]. `node/placement/driver.rs`
+//! proposes the changes to placement's group. `operator.rs` follows an operator from plan to completion.
 
 use quorate_base::types::node::{Duty, Member};
 use quorate_base::types::operator::{Action, Goal, Operator};
@@ -16,7 +19,7 @@ use crate::placement::state::PlacementState;
 use crate::placement::view::View;
 use crate::placement::{access, node_removal, plan};
 
-/// Operators in one log entry: some hundred kilobytes.
+/// The most operators in one log entry. They take a few hundred kilobytes.
 const RECORDED_AT_ONCE_MAX: usize = 256;
 
 /// A change of placement's state, with the events that administrators see.
@@ -28,7 +31,7 @@ pub struct Change {
     pub events: Vec<String>,
 }
 
-/// The changes that come before those of [`planned`], in the order in which they must be applied.
+/// All changes of a round except new operators. Apply them in order, before the changes from [`planned`].
 pub fn upkeep(
     state: &PlacementState,
     observed: &ObservedState,
@@ -40,8 +43,9 @@ pub fn upkeep(
     changes.extend(node_descriptions(state, observed));
     changes.extend(reporting_changes(state, observed, view, policy, now));
     changes.extend(node_removals(state, view, policy));
-    let removal = access::removal_of_secrets(state);
-    changes.extend(removal.map(|command| Change { command, events: Vec::new() }));
+    if let Some(command) = access::removal_of_secrets(state) {
+        changes.push(Change { command, events: Vec::new() });
+    }
     changes
 }
 
@@ -50,56 +54,69 @@ pub fn planned(state: &PlacementState, view: &View, policy: &Policy, now: Timest
     if state.is_paused() { Vec::new() } else { recorded_operators(plan(view, policy, now)) }
 }
 
-/// Ends operators that are done, stale or timed out.
+/// Ends operators that are done or cannot continue.
 fn ended_operators(state: &PlacementState, view: &View, policy: &Policy, now: Timestamp) -> Vec<Change> {
     let ended = state.operators().filter_map(|(operator, change)| {
-        let how = outcome(operator, view, policy, now)?;
+        let reason = end_reason(operator, view, policy, now)?;
         Some(Change {
             command: PlacementCommand::EndOperator { shard: operator.shard, change },
-            events: vec![format!("{how}: {operator}")],
+            events: vec![format!("{reason}: {operator}")],
         })
     });
     ended.collect()
 }
 
-fn outcome(operator: &Operator, view: &View, policy: &Policy, now: Timestamp) -> Option<&'static str> {
+/// Why the operator ends, as administrators see it. `None` if it continues.
+fn end_reason(operator: &Operator, view: &View, policy: &Policy, now: Timestamp) -> Option<&'static str> {
     let Some(shard) = view.shard(operator.shard) else {
         return Some("cancelled, the shard no longer exists");
     };
-    // A split raises the bounds as a merge does, but leaves the right neighbour.
+
+    // A split raises `epoch.bounds` too, so a merge is done only if the right neighbour is gone.
     let is_unmerged = operator.action.absorbed().is_some_and(|right| view.shard(right).is_some());
-    let is_dead = |node| view.health(node, policy) == Health::Dead;
     match progress(operator, shard) {
         Progress::Done if !is_unmerged => Some("done"),
         Progress::Done | Progress::Stale => Some("cancelled, the shard has changed"),
         Progress::Next(..) if operator.has_expired(now) => Some("timed out"),
-        Progress::Next(..) if is_not_accepted(operator, shard, policy) => {
-            Some("failed, the target node did not accept it")
-        }
-        Progress::Next(..) if !target_is_suitable(operator, shard, view, policy) => {
-            Some("cancelled, the target node is no longer suitable")
-        }
-        Progress::Next(..) if must_transfer_first(operator, shard, view, policy) => {
-            Some("cancelled, the leadership is transferred first")
-        }
-        Progress::Next(..) if target_lacks_space(operator, shard, view) => {
-            Some("cancelled, the target node has too little disk space")
-        }
-        Progress::Next(..) if hinders_repair(operator, shard, is_dead) => {
-            Some("cancelled, the shard is repaired first")
-        }
-        Progress::Next(..) if neighbour_has_changed(operator, view) => {
-            Some("cancelled, the right neighbour has changed")
-        }
-        Progress::Next(..) => None,
+        Progress::Next(..) => early_end_reason(operator, shard, view, policy),
     }
 }
 
-/// Whether the target node has had enough time to begin taking the replica or the leadership. Another node
-/// may be able to take it. The time for copying a replica does not count here.
+/// Why an operator ends although it has a next step and time left.
+fn early_end_reason(
+    operator: &Operator,
+    shard: &ShardView,
+    view: &View,
+    policy: &Policy,
+) -> Option<&'static str> {
+    let is_dead = |node| view.health(node, policy) == Health::Dead;
+
+    if is_not_accepted(operator, shard, policy) {
+        return Some("failed, the target node did not accept it");
+    }
+    if !target_is_suitable(operator, shard, view, policy) {
+        return Some("cancelled, the target node is no longer suitable");
+    }
+    if must_transfer_first(operator, shard, view, policy) {
+        return Some("cancelled, the leadership is transferred first");
+    }
+    if target_lacks_space(operator, shard, view) {
+        return Some("cancelled, the target node has too little disk space");
+    }
+    if hinders_repair(operator, shard, is_dead) {
+        return Some("cancelled, the shard is repaired first");
+    }
+    if neighbour_has_changed(operator, view) {
+        return Some("cancelled, the right neighbour has changed");
+    }
+    None
+}
+
+/// Whether the target node has failed to accept the replica or the leadership in time. Another node may be able
+/// to take it. The time for copying a replica does not count here.
 fn is_not_accepted(operator: &Operator, shard: &ShardView, policy: &Policy) -> bool {
-    let asked = pending_target(operator, shard, policy);
-    asked.is_some_and(|(_, time_limit)| shard.target_waited >= time_limit)
+    let pending = pending_target(operator, shard, policy);
+    pending.is_some_and(|(_, time_limit)| shard.target_waited >= time_limit)
 }
 
 /// Whether the target node is still suitable. A replica may still be added on a slow node: the node was
@@ -114,23 +131,32 @@ fn target_is_suitable(operator: &Operator, shard: &ShardView, view: &View, polic
         Action::Transfer { to, .. } => (to, false),
         Action::Remove { .. } | Action::Split { .. } | Action::Merge { .. } => return true,
     };
-    let fitness = view.nodes.get(to).map(|node| node.fitness(operator.shard, policy));
-    match fitness {
-        Some(Ok(())) => true,
-        Some(Err(Unfit::Health(Health::Slow | Health::WrongClock))) => may_be_slow,
-        Some(Err(_)) | None => false,
+
+    let Some(target) = view.nodes.get(to) else {
+        return false;
+    };
+    match target.fitness(operator.shard, policy) {
+        Ok(()) => true,
+        Err(Unfit::Health(Health::Slow | Health::WrongClock)) => may_be_slow,
+        Err(_) => false,
     }
 }
 
-/// Only before a copy, or after one has failed: during a copy, it is unknown how much has arrived.
+/// Whether the new replica does not fit on the target node.
 fn target_lacks_space(operator: &Operator, shard: &ShardView, view: &View) -> bool {
-    let target = operator.action.new_replica().and_then(|(to, _)| view.nodes.get(&to));
-    target.is_some_and(|node| {
-        shard.descriptor.replica_on(node.id).is_none() && !node.can_receive(shard.copy_bytes())
-    })
+    let Some((to, _)) = operator.action.new_replica() else {
+        return false;
+    };
+    let Some(target) = view.nodes.get(&to) else {
+        return false;
+    };
+
+    // Check only before a copy, or after one has failed: during a copy, it is unknown how much has arrived.
+    let has_copy_begun = shard.descriptor.replica_on(target.id).is_some();
+    !has_copy_begun && !target.can_receive(shard.copy_bytes())
 }
 
-/// Whether the shard to be merged has changed. Its nodes would reject the merge.
+/// Whether the right shard of a merge has changed. Its nodes would reject the merge.
 fn neighbour_has_changed(operator: &Operator, view: &View) -> bool {
     let Action::Merge { right, epoch } = &operator.action else {
         return false;
@@ -146,37 +172,42 @@ fn must_transfer_first(operator: &Operator, shard: &ShardView, view: &View, poli
     let Some(leading) = shard.leading() else {
         return false;
     };
-    let node = view.nodes.get(&leading.node);
-    let is_to_lead = node.is_none_or(|node| node.duty == Duty::Serve);
-    let passes = matches!(operator.action, Action::Transfer { .. });
+
+    let may_keep_leading = view.nodes.get(&leading.node).is_none_or(|node| node.duty == Duty::Serve);
+    let is_transfer = matches!(operator.action, Action::Transfer { .. });
+    if may_keep_leading || is_transfer || matches!(operator.goal, Goal::Order | Goal::Relieve) {
+        return false;
+    }
+
     let can_lead = |voter: Replica| {
         let node = view.nodes.get(&voter.node);
         let is_fit = node.is_some_and(|node| node.fitness(operator.shard, policy).is_ok());
-        let would = !shard.rejected_by.contains(&voter.node);
-        voter != leading && is_fit && would && shard.caught_up(voter.id, policy)
+        let has_rejected = shard.rejected_by.contains(&voter.node);
+        voter != leading && is_fit && !has_rejected && shard.caught_up(voter.id, policy)
     };
-    !is_to_lead
-        && !passes
-        && !matches!(operator.goal, Goal::Order | Goal::Relieve)
-        && shard.voters().any(can_lead)
+    shard.voters().any(can_lead)
 }
 
 /// Records labels and roles that nodes report, where they differ from the recorded ones.
 fn node_descriptions(state: &PlacementState, observed: &ObservedState) -> Vec<Change> {
-    let reports = state.members().filter_map(|member| {
-        let report = observed.node(member.id)?;
+    let mut changes = Vec::new();
+    for member in state.members() {
+        let Some(report) = observed.node(member.id) else {
+            continue;
+        };
         let record = state.node(member.id);
-        let is_known = record.labels == report.labels && record.role == report.role;
-        (!is_known).then(|| Change {
-            command: PlacementCommand::DescribeNode {
-                node: member.id,
-                labels: report.labels.clone(),
-                role: report.role,
-            },
-            events: Vec::new(),
-        })
-    });
-    reports.collect()
+        if record.labels == report.labels && record.role == report.role {
+            continue;
+        }
+
+        let command = PlacementCommand::DescribeNode {
+            node: member.id,
+            labels: report.labels.clone(),
+            role: report.role,
+        };
+        changes.push(Change { command, events: Vec::new() });
+    }
+    changes
 }
 
 /// Records nodes that have stopped reporting, and nodes that report again.
@@ -187,23 +218,30 @@ fn reporting_changes(
     policy: &Policy,
     now: Timestamp,
 ) -> Vec<Change> {
-    let noted = view.nodes.values().filter_map(|node| {
-        let health = node.health(policy);
-        let is_silent = health >= Health::Suspect;
-        if is_silent == state.node(node.id).is_silent() || observed.awaits_first_report(node.id) {
-            return None;
+    let mut changes = Vec::new();
+    for node in view.nodes.values() {
+        let is_silent = node.health(policy) >= Health::Suspect;
+        let was_silent = state.node(node.id).is_silent();
+        if is_silent == was_silent || observed.awaits_first_report(node.id) {
+            continue;
         }
-        let silent_ms = u64::try_from(node.silent_for.as_millis()).unwrap_or(u64::MAX);
-        let since = Timestamp::from_wall(now.wall_ms().saturating_sub(silent_ms));
-        Some(Change {
-            command: PlacementCommand::SetSilentSince { node: node.id, since: is_silent.then_some(since) },
-            events: vec![match is_silent {
-                true => format!("{} stopped reporting", name_of(state, node.id)),
-                false => format!("{} reports again", name_of(state, node.id)),
-            }],
-        })
-    });
-    noted.collect()
+
+        let name = name_of(state, node.id);
+        if is_silent {
+            let silent_ms = u64::try_from(node.silent_for.as_millis()).unwrap_or(u64::MAX);
+            let since = Timestamp::from_wall(now.wall_ms().saturating_sub(silent_ms));
+            changes.push(Change {
+                command: PlacementCommand::SetSilentSince { node: node.id, since: Some(since) },
+                events: vec![format!("{name} stopped reporting")],
+            });
+        } else {
+            changes.push(Change {
+                command: PlacementCommand::SetSilentSince { node: node.id, since: None },
+                events: vec![format!("{name} reports again")],
+            });
+        }
+    }
+    changes
 }
 
 /// Removes members that have left the cluster permanently.
@@ -223,6 +261,7 @@ fn name_of(state: &PlacementState, node: NodeId) -> String {
     state.member(node).map_or_else(|| node.to_string(), |member| member.label())
 }
 
+/// Records the operators in batches, one for each log entry.
 fn recorded_operators(mut planned: Vec<Operator>) -> Vec<Change> {
     let mut changes = Vec::new();
     while !planned.is_empty() {

@@ -1,6 +1,16 @@
 //! Takes a request to the node that can answer it: this one, the leader, or a node with a replica of the key.
 //!
-//! A node does not forward a request that was forwarded to it. The functions that send it are private, so that this holds everywhere.
+//! Handlers such as `keys/key_requests.rs` call `Host::answer`, which makes one attempt:
+//!
+//! 1. The local replica of the key's shard tries to answer.
+//! 2. If that replica names another leader, the request goes to that leader (`forward_to_leader`).
+//! 3. If the local replica is missing, cut off from its leader or outdated, the request follows this node's
+//!    routes (`forward_by_key`). The answer updates the routes in `cluster/node/routing/router.rs`.
+//!
+//! The other node receives the request in `handler.rs`. Further attempts are the job of `repeat.rs`.
+//!
+//! A node never forwards a request that was forwarded to it. The sending functions are private, so that no
+//! handler can break this rule.
 
 use std::future::pending;
 use std::time::Duration;
@@ -32,12 +42,13 @@ const OLD_LEADER_WAIT: Duration = Duration::from_secs(1);
 /// A replica usually knows the next leader this long after the last message of the previous one.
 const ELECTED_WITHIN: Duration = Duration::from_secs(1);
 /// How long a node has to show that it is running.
-const ANSWER_MAX: Duration = Duration::from_millis(500);
+const PROBE_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// What the replica on this node has answered.
 pub(crate) enum Local<A> {
+    /// Not forwarded, unless it is [`Error::NotLeader`] and the replica is cut off from its leader.
     Final(Result<A>),
-    /// If it is [`Error::NotLeader`] with a leader, that one is asked.
+    /// Like `Final`, but if [`Error::NotLeader`] names a leader, the request is forwarded to that leader.
     OrAtLeader(Result<A>),
 }
 
@@ -48,7 +59,7 @@ impl<A> From<Result<A>> for Local<A> {
 }
 
 impl<A> Local<A> {
-    /// A read stays on this node during an election. But a replica that lags leaves it to the leader.
+    /// A read stays on this node during an election, unless the replica lags: then the leader answers it.
     pub(crate) fn of_read(replica: &Replica, answer: Result<A>) -> Local<A> {
         if replica.is_lagging() { Local::OrAtLeader(answer) } else { Local::Final(answer) }
     }
@@ -70,6 +81,7 @@ impl Host {
             Err(error) if context.is_forwarded => return Err(error),
             Err(_) => return self.forward_by_key(key, request(), context.until).boxed().await,
         };
+
         let leader = match here(replica.clone()).await.into() {
             Local::OrAtLeader(Err(Error::NotLeader { leader: Some(leader), .. }))
                 if !context.is_forwarded =>
@@ -77,18 +89,19 @@ impl Host {
                 leader
             }
             Local::OrAtLeader(Err(Error::NotLeader { .. })) | Local::Final(Err(Error::NotLeader { .. }))
-                if !context.is_forwarded && self.is_left_out(replica.group()) =>
+                if !context.is_forwarded && self.is_cut_off_from_leader(replica.group()) =>
             {
                 return self.forward_by_key(key, request(), context.until).boxed().await;
             }
             Local::OrAtLeader(answer) | Local::Final(answer) => return answer,
         };
+
         match self.forward_to_leader(&replica, leader, request(), context.until).boxed().await {
             Err(refusal)
                 if is_outdated(replica.group(), &refusal) && !is_injected("outdated-replica-followed") =>
             {
-                self.router
-                    .refused(Target { shard: replica.group().id().as_shard(), node: leader }, &refusal);
+                let target = Target { shard: replica.group().id().as_shard(), node: leader };
+                self.router.refused(target, &refusal);
                 self.forward_by_key(key, request(), context.until).boxed().await
             }
             answer => answer,
@@ -104,32 +117,37 @@ impl Host {
         request: TypedRequest<A, AdminRequest>,
         context: Context<'_>,
     ) -> Result<A> {
+        if context.is_forwarded {
+            return outcome;
+        }
+
         match (outcome, group) {
-            (outcome, _) if context.is_forwarded => outcome,
             (Err(Error::NotLeader { leader: Some(leader), .. }), _) => {
                 self.forward(leader, request, context.left()).await
             }
             (Err(Error::NotFound { .. }), GroupId::Shard(shard)) => {
-                self.forward_to_target(self.router.target_of(shard)?, request, context.until).await
+                let target = self.router.target_of(shard)?;
+                self.forward_to_target(target, request, context.until).await
             }
             (outcome, _) => outcome,
         }
     }
 
-    /// Whether a node answers soon.
+    /// Whether a node is running: it answers a probe within `PROBE_WAIT_MAX`.
     pub async fn answers(&self, node: NodeId) -> bool {
         if node == self.identity.node {
             return true;
         }
+
         let locate = RoutingRequest::locate(Key::new());
-        let answer = timeout(ANSWER_MAX, self.forward(node, locate, ANSWER_MAX)).await;
+        let answer = timeout(PROBE_WAIT_MAX, self.forward(node, locate, PROBE_WAIT_MAX)).await;
         // A node without any shard answers `NotFound`, and a busy one `Overloaded`.
         matches!(answer, Ok(Ok(_) | Err(Error::NotFound { .. } | Error::Overloaded { .. })))
     }
 
     /// Whether the other voters probably have a leader that this replica does not hear, because its disk is slow or its port is
     /// closed. During an election or without a majority, a forwarded write would only risk an unknown outcome.
-    fn is_left_out(&self, group: &Group) -> bool {
+    fn is_cut_off_from_leader(&self, group: &Group) -> bool {
         group.time_since_leader_message() >= ELECTED_WITHIN
             && has_majority(&group.membership(), &self.fitness.others().into_keys().collect())
     }
@@ -141,8 +159,8 @@ impl Host {
         request: TypedRequest<A, Q>,
         deadline: Duration,
     ) -> Result<A> {
-        let (request, answer_of) = request.into_parts();
-        answer_of(self.send(to, request, deadline).await?)
+        let (request, decode_answer) = request.into_parts();
+        decode_answer(self.send(to, request, deadline).await?)
     }
 
     async fn send(&self, to: NodeId, request: Request, deadline: Duration) -> Result<Response> {
@@ -159,13 +177,14 @@ impl Host {
         deadline: Duration,
         replaced: impl Future<Output = ()>,
     ) -> Result<Response> {
-        let write = request.write_id();
+        let write_id = request.write_id();
         tokio::select! {
             biased;
             response = self.send(node, request, deadline) => response,
             () = replaced => {
                 let reason = format!("{node} has not answered and is no longer the leader");
-                Err(match write {
+                // The old leader may have committed a write, so its outcome is unknown.
+                Err(match write_id {
                     Some(request) => Error::Unknown { request, reason },
                     None => Error::Unavailable { what: shard.to_string(), reason, retry_after: Duration::ZERO },
                 })
@@ -181,19 +200,20 @@ impl Host {
         request: TypedRequest<A, Q>,
         until: Instant,
     ) -> Result<A> {
-        let (request, answer_of) = request.into_parts();
+        let (request, decode_answer) = request.into_parts();
         let grace = match request {
-            // It cannot be repeated when its outcome is unknown.
+            // An etcd request cannot be repeated when its outcome is unknown.
             Request::Internal(InternalRequest::Etcd(_)) => OLD_LEADER_WAIT,
             _ => Duration::ZERO,
         };
+
         let target = Target { shard: replica.group().id().as_shard(), node: leader };
         let replaced = async {
-            another_leads(replica.group(), leader).await;
+            leader_replaced(replica.group(), leader).await;
             sleep(grace).await;
         };
-        let left = until.saturating_duration_since(Instant::now());
-        answer_of(self.send_to_leader(target, request, left, replaced).await?)
+        let time_left = until.saturating_duration_since(Instant::now());
+        decode_answer(self.send_to_leader(target, request, time_left, replaced).await?)
     }
 
     /// Forwards a request by the routes, and updates the routes from the answer. Makes one
@@ -208,50 +228,52 @@ impl Host {
         self.forward_to_target(target, request, until).await
     }
 
+    /// Forwards a request to the target or to a nearer replica, and updates the routes from the answer.
     async fn forward_to_target<A, Q: Audience>(
         &self,
         target: Target,
         request: TypedRequest<A, Q>,
         until: Instant,
     ) -> Result<A> {
-        let (request, answer_of) = request.into_parts();
+        let (request, decode_answer) = request.into_parts();
         let is_weak_read = matches!(&request, Request::Keys(read) if read.is_weak_read());
-        let round_trips = self.round_trips.as_ref().filter(|_| is_weak_read);
-        let nearest = round_trips.and_then(|round_trips| self.router.nearest(target, round_trips));
-        let target = nearest.unwrap_or(target);
-        let left = until.saturating_duration_since(Instant::now());
-        let deadline = match request {
-            // Do not cancel a write early: its outcome would be unknown until the client repeats it. The other one waits on
-            // purpose.
-            Request::Keys(KeyRequest::Write(_) | KeyRequest::WatchShard(_))
-            | Request::Internal(InternalRequest::Etcd(_)) => left,
-            // Leave time for another attempt if this node does not answer.
-            _ => left / 2,
-        };
-        let is_write = matches!(request, Request::Keys(KeyRequest::Write(_)));
-        let is_linearizable =
+        let is_linearizable_read =
             !is_weak_read && matches!(&request, Request::Keys(read) if read.read_kind().is_some());
+        let is_write = matches!(request, Request::Keys(KeyRequest::Write(_)));
         let is_watch = matches!(request, Request::Keys(KeyRequest::WatchShard(_)));
+
+        // A replica can often answer a weak read without its leader, so prefer the nearest one.
+        let nearest = match &self.round_trips {
+            Some(round_trips) if is_weak_read => self.router.nearest(target, round_trips),
+            Some(_) | None => None,
+        };
+        let target = nearest.unwrap_or(target);
+
+        let deadline = attempt_deadline(&request, until.saturating_duration_since(Instant::now()));
         let replaced = async {
-            match round_trips.filter(|_| is_watch && nearest.is_some()) {
-                // The routes lead to the leader all the time.
-                Some(round_trips) => round_trips.failure_of(target.node).await,
-                None => self.route_changed(target).await,
+            match &self.round_trips {
+                // The routes keep pointing to the leader, so `route_changed` would end every watch at a follower.
+                Some(round_trips) if is_watch && nearest.is_some() => {
+                    round_trips.failure_of(target.node).await
+                }
+                Some(_) | None => self.route_changed(target).await,
             }
         };
         let answer = self.send_to_leader(target, request, deadline, replaced).await;
+
         match &answer {
-            Ok(Response::Keys(response)) if is_linearizable => {
+            Ok(Response::Keys(response)) if is_linearizable_read => {
                 self.learn_from_read(target, response.answered())
             }
             // Only a leader answers a forwarded write.
             Ok(_) => self.router.reached(target, is_write),
             Err(error) => self.router.refused(target, error),
         }
-        answer_of(answer?)
+        decode_answer(answer?)
     }
 
-    /// Followers answer reads too, so a shard without writes would never redirect this node to its leader.
+    /// Tells the router whether the leader answered a read. Followers answer reads too, so a shard without writes
+    /// would otherwise never redirect this node to its leader.
     fn learn_from_read(&self, target: Target, answers: &[Answered]) {
         match answers.iter().find(|answer| answer.shard == target.shard) {
             Some(answer) if !answer.leader => self.router.reached_follower(target),
@@ -266,8 +288,21 @@ impl Host {
     }
 }
 
-/// Whether the refusal of the node that a replica follows shows that the replica has missed a split, a merge or an election. A
-/// replica with a slow disk can take minutes to apply those. Such a refusal had no effect.
+/// How much of a request's remaining time one attempt may use.
+fn attempt_deadline(request: &Request, time_left: Duration) -> Duration {
+    match request {
+        // Do not cancel a write early: its outcome would be unknown until the client repeats it. A watch waits on
+        // purpose.
+        Request::Keys(KeyRequest::Write(_) | KeyRequest::WatchShard(_))
+        | Request::Internal(InternalRequest::Etcd(_)) => time_left,
+        // Leave time for another attempt if the target does not answer.
+        _ => time_left / 2,
+    }
+}
+
+/// Whether a refusal by the supposed leader shows that the local replica has missed a split, a merge or an
+/// election. A replica with a slow disk can take minutes to catch up. The refused request had no effect, so it
+/// can be sent again.
 fn is_outdated(group: &Group, refusal: &Error) -> bool {
     match refusal {
         Error::NotLeader { leader: Some(_), .. } | Error::NotFound { .. } => true,
@@ -276,15 +311,16 @@ fn is_outdated(group: &Group, refusal: &Error) -> bool {
     }
 }
 
-/// Returns when a replica leads, or follows another leader than `leader`. Cancel-safe.
-async fn another_leads(group: &Group, leader: NodeId) {
+/// Returns when the local replica leads, or follows a leader other than `leader`. Cancel-safe.
+async fn leader_replaced(group: &Group, leader: NodeId) {
     let mut leadership = group.leadership();
-    let another = leadership.wait_for(|now| match now {
+    let replaced = leadership.wait_for(|current| match current {
         Leadership::Leading { .. } => true,
         Leadership::Following { leader: next } => next.is_some_and(|next| next.node != leader),
         Leadership::Failed => false,
     });
-    if another.await.is_err() {
+
+    if replaced.await.is_err() {
         // The replica is gone, which says nothing about the leader.
         pending().await
     }

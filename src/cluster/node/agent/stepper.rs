@@ -1,5 +1,8 @@
 //! Performs placement's steps for the shards that this node leads, one step of a shard at a time.
 //!
+//! `reporter.rs` queues the steps that placement sends. The [`Stepper`] starts them, the [`Worker`] performs them,
+//! mostly through `node/changes`, and each success wakes the reporter. `placement/operator.rs` has the whole flow.
+//!
 //! Placement returns a step with each report until it observes that the step is done, so nothing needs to be
 //! stored here. A step for a busy shard is dropped, and one for another epoch is refused. Leadership
 //! transfers do not wait for other steps: a node that is being drained transfers its leaderships within
@@ -24,8 +27,8 @@ use quorate_base::env::tasks::{TaskResult, offload};
 use quorate_base::types::node::DiskSpace;
 use quorate_base::types::operator::{SplitPoint, Step};
 use quorate_base::types::report::ShardStep;
-use quorate_base::types::shard::ShardDescriptor;
-use quorate_base::types::{GroupId, NodeId, ShardId};
+use quorate_base::types::shard::{ShardDescriptor, Size};
+use quorate_base::types::{GroupId, Key, NodeId, ShardId};
 
 use crate::node::agent::fitness::FitnessTable;
 use crate::node::agent::succession_driver::check_successor;
@@ -61,7 +64,7 @@ impl StepQueue {
         }
     }
 
-    /// Returns when a step has been completed since the last call. Cancel-safe.
+    /// Returns when a step has succeeded since the last call. Cancel-safe.
     pub async fn ended(&self) {
         self.done.notified().await;
     }
@@ -72,10 +75,16 @@ pub struct Stepper {
     worker: Worker,
     queue: mpsc::Receiver<ShardStep>,
     done: Arc<Notify>,
-    under_way: UnderWay,
-    /// The last step of each shard, and when it ended.
-    last: BTreeMap<ShardId, (Step, Instant)>,
-    work: FuturesUnordered<BoxFuture<'static, (ShardStep, Result<()>)>>,
+    busy: BusyShards,
+    /// The last step of each shard, which is not repeated within `STEP_PAUSE`.
+    recently_ended: BTreeMap<ShardId, EndedStep>,
+    in_flight: FuturesUnordered<BoxFuture<'static, (ShardStep, Result<()>)>>,
+}
+
+/// A step that has succeeded or failed.
+struct EndedStep {
+    step: Step,
+    ended_at: Instant,
 }
 
 /// The components that perform the steps. Clones share them.
@@ -100,96 +109,103 @@ pub struct Worker {
 }
 
 impl Stepper {
-    /// The handle and the task.
+    /// Returns the queue for new steps, and the task that performs them.
     pub fn new(worker: Worker) -> (StepQueue, Stepper) {
-        let (queue, waiting) = mpsc::channel(STEPS_WAITING_MAX);
+        let (sender, receiver) = mpsc::channel(STEPS_WAITING_MAX);
         let done = Arc::new(Notify::new());
         let stepper = Stepper {
             worker,
-            queue: waiting,
+            queue: receiver,
             done: Arc::clone(&done),
-            under_way: UnderWay::default(),
-            last: BTreeMap::new(),
-            work: FuturesUnordered::new(),
+            busy: BusyShards::default(),
+            recently_ended: BTreeMap::new(),
+            in_flight: FuturesUnordered::new(),
         };
-        (StepQueue { queue, done }, stepper)
+        (StepQueue { queue: sender, done }, stepper)
     }
 
     /// Runs until `stop`, which interrupts running steps as a crash does.
     pub async fn run(mut self, stop: CancellationToken) -> TaskResult {
         loop {
-            // All of these are cancel-safe: a dropped one has taken nothing.
+            // All branches are cancel-safe: a dropped future has consumed no step or outcome.
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
-                Some((step, outcome)) = self.work.next() => self.end(&step, &outcome),
+                Some((step, outcome)) = self.in_flight.next() => self.end(&step, &outcome),
                 Some(step) = self.queue.recv() => self.begin(step),
             }
         }
     }
 
-    /// Ignores a step that has just ended: placement has not received that yet, or the step has failed and
-    /// would fail again.
+    /// Starts a step, unless it has just ended or its shard is busy.
     fn begin(&mut self, step: ShardStep) {
-        self.last.retain(|_, (_, ended)| ended.elapsed() < STEP_PAUSE);
-        let last = self.last.get(&step.shard);
-        let is_repeat = last.is_some_and(|(last, _)| *last == step.step);
-        if is_repeat || !self.under_way.begin(&step) {
+        // Placement repeats an ended step if it has not seen the result yet, or if the step has failed. An
+        // immediate retry would fail again.
+        self.recently_ended.retain(|_, ended| ended.ended_at.elapsed() < STEP_PAUSE);
+        let is_repeat = self.recently_ended.get(&step.shard).is_some_and(|ended| ended.step == step.step);
+        if is_repeat {
             return;
         }
+        if !self.busy.try_begin(&step) {
+            return;
+        }
+
         let worker = self.worker.clone();
         let work = async move {
             let outcome = worker.perform(&step).await;
             (step, outcome)
         };
-        self.work.push(work.boxed());
+        self.in_flight.push(work.boxed());
     }
 
     fn end(&mut self, step: &ShardStep, outcome: &Result<()>) {
-        self.under_way.end(step);
-        let ended = (step.step.clone(), Instant::now());
-        self.last.insert(step.shard, ended);
-        let (shard, what) = (step.shard, &step.step);
+        self.busy.end(step);
+        let ended = EndedStep { step: step.step.clone(), ended_at: Instant::now() };
+        self.recently_ended.insert(step.shard, ended);
+
+        let shard = step.shard;
         match outcome {
             Ok(()) => {
-                debug!(%shard, step = %what, "step done");
+                debug!(%shard, step = %step.step, "step done");
                 self.done.notify_one();
             }
-            // Placement has older state, and now receives the newer one.
+            // Expected: placement decided on outdated state, which the next reports correct.
             Err(Error::StaleEpoch { .. } | Error::NotLeader { .. }) => {
-                debug!(%shard, step = %what, "step not done: the shard has changed");
+                debug!(%shard, step = %step.step, "step not done: the shard has changed");
             }
-            Err(error) => warn!(%shard, step = %what, %error, "step not done"),
+            Err(error) => warn!(%shard, step = %step.step, %error, "step not done"),
         }
     }
 }
 
-/// The shards with a running step. The flag is true for leadership transfers, which run independently of
-/// other steps.
+/// The shards with a running step. Leadership transfers run independently of other steps.
 #[derive(Default)]
-struct UnderWay(BTreeSet<(ShardId, bool)>);
+struct BusyShards {
+    transfers: BTreeSet<ShardId>,
+    other_steps: BTreeSet<ShardId>,
+}
 
-impl UnderWay {
-    fn key(step: &ShardStep) -> (ShardId, bool) {
-        (step.shard, matches!(step.step, Step::TransferLeader(_)))
-    }
-
-    /// Returns false if the shard is busy.
-    fn begin(&mut self, step: &ShardStep) -> bool {
-        self.0.insert(UnderWay::key(step))
+impl BusyShards {
+    /// Marks the shard as busy. Returns false if it already is.
+    fn try_begin(&mut self, step: &ShardStep) -> bool {
+        self.shards_for(&step.step).insert(step.shard)
     }
 
     fn end(&mut self, step: &ShardStep) {
-        self.0.remove(&UnderWay::key(step));
+        self.shards_for(&step.step).remove(&step.shard);
+    }
+
+    fn shards_for(&mut self, step: &Step) -> &mut BTreeSet<ShardId> {
+        if matches!(step, Step::TransferLeader(_)) { &mut self.transfers } else { &mut self.other_steps }
     }
 }
 
 /// A step applies only to the epoch for which it was planned.
-fn check_epoch(current: ShardDescriptor, order: &ShardStep) -> Result<()> {
-    match current.epoch == order.epoch {
-        true => Ok(()),
-        false => Err(Error::StaleEpoch { group: order.shard.group(), current: vec![current] }),
+fn check_epoch(current: ShardDescriptor, step: &ShardStep) -> Result<()> {
+    if current.epoch != step.epoch {
+        return Err(Error::StaleEpoch { group: step.shard.group(), current: vec![current] });
     }
+    Ok(())
 }
 
 /// Refuses to transfer leadership to a node with less free disk space. A node with low disk space would
@@ -206,20 +222,21 @@ fn check_target_space(group: GroupId, here: DiskSpace, there: Option<DiskSpace>)
 }
 
 impl Worker {
-    async fn perform(&self, order: &ShardStep) -> Result<()> {
-        let id = order.shard.group();
-        check_epoch(self.registry.descriptor(id)?, order)?;
-        match &order.step {
-            Step::AddReplica(node) => self.change(id, MembershipChange::Add { node: *node }).await,
+    async fn perform(&self, step: &ShardStep) -> Result<()> {
+        let id = step.shard.group();
+        check_epoch(self.registry.descriptor(id)?, step)?;
+
+        match &step.step {
+            Step::AddReplica(node) => self.change_membership(id, MembershipChange::Add { node: *node }).await,
             Step::AddReadReplica(node) => {
-                self.change(id, MembershipChange::AddReadReplica { node: *node }).await
+                self.change_membership(id, MembershipChange::AddReadReplica { node: *node }).await
             }
             Step::RemoveReplica(leaving) => {
                 if leaving.node == self.me {
                     check_successor(&self.fitness, &self.registry.group(id)?, None).await?;
                 }
                 let change = MembershipChange::Remove { replica: leaving.id };
-                self.change(id, change).await
+                self.change_membership(id, change).await
             }
             Step::TransferLeader(node) => {
                 check_target_space(id, (self.disk_space)(), self.channel.disk_space(*node))?;
@@ -227,11 +244,11 @@ impl Worker {
                 check_successor(&self.fitness, &group, Some(*node)).await?;
                 group.transfer_leader(Some(*node)).await
             }
-            Step::Split(at) => self.split(&self.registry.shard(order.shard)?, at).await,
+            Step::Split(at) => self.split(&self.registry.shard(step.shard)?, at).await,
             Step::Merge { right, epoch } => {
                 let plan = MergePlan {
-                    left: order.shard,
-                    left_epoch: order.epoch,
+                    left: step.shard,
+                    left_epoch: step.epoch,
                     right: *right,
                     right_epoch: *epoch,
                 };
@@ -240,22 +257,20 @@ impl Worker {
         }
     }
 
-    async fn change(&self, id: GroupId, change: MembershipChange) -> Result<()> {
+    async fn change_membership(&self, id: GroupId, change: MembershipChange) -> Result<()> {
         self.changes.change(id, change).await.map(drop)
     }
 
     async fn split(&self, replica: &Replica, at: &SplitPoint) -> Result<()> {
-        let (at, left) = match at {
+        let (key, left_size) = match at {
             SplitPoint::Key(key) => (key.clone(), None),
             SplitPoint::Middle => {
-                let (reader, group) = (replica.reader().clone(), replica.group().id());
-                let middle = offload(move || reader.middle()).await;
-                let middle = middle.map_err(|error| Error::Internal(format!("measure {group}: {error}")))?;
-                let none = || Error::unavailable(group, "it cannot be split: it has fewer than two keys");
-                middle.map(|(at, left)| (at, Some(left))).ok_or_else(none)?
+                let (key, left_size) = find_middle(replica).await?;
+                (key, Some(left_size))
             }
         };
-        let (_, right) = split::split(replica, &self.placement, at, left).await?;
+
+        let (_, right) = split::split(replica, &self.placement, key, left_size).await?;
         self.router.learn(&right, Some(self.me));
         Ok(())
     }
@@ -264,6 +279,18 @@ impl Worker {
         let merged = self.merges.merge(plan).await?;
         self.router.learn(&merged, Some(self.me));
         Ok(())
+    }
+}
+
+/// The key that splits the shard into halves of equal size, and the size of the left half.
+async fn find_middle(replica: &Replica) -> Result<(Key, Size)> {
+    let reader = replica.reader().clone();
+    let group = replica.group().id();
+
+    match offload(move || reader.middle()).await {
+        Ok(Some(middle)) => Ok(middle),
+        Ok(None) => Err(Error::unavailable(group, "it cannot be split: it has fewer than two keys")),
+        Err(error) => Err(Error::Internal(format!("measure {group}: {error}"))),
     }
 }
 
@@ -278,14 +305,14 @@ mod tests {
         let step = |shard, step| ShardStep { shard: ShardId(shard), epoch: Epoch::default(), step };
         let add = |shard| step(shard, Step::AddReplica(NodeId(4)));
         let pass = |to| step(5, Step::TransferLeader(NodeId(to)));
-        let mut under_way = UnderWay::default();
-        assert!(under_way.begin(&add(5)) && under_way.begin(&add(6)));
-        assert!(!under_way.begin(&step(5, Step::Split(SplitPoint::Middle))));
-        assert!(under_way.begin(&pass(2)) && !under_way.begin(&pass(3)));
-        under_way.end(&pass(2));
-        assert!(under_way.begin(&pass(3)) && !under_way.begin(&add(5)));
-        under_way.end(&add(5));
-        assert!(under_way.begin(&step(5, Step::Split(SplitPoint::Middle))));
+        let mut busy = BusyShards::default();
+        assert!(busy.try_begin(&add(5)) && busy.try_begin(&add(6)));
+        assert!(!busy.try_begin(&step(5, Step::Split(SplitPoint::Middle))));
+        assert!(busy.try_begin(&pass(2)) && !busy.try_begin(&pass(3)));
+        busy.end(&pass(2));
+        assert!(busy.try_begin(&pass(3)) && !busy.try_begin(&add(5)));
+        busy.end(&add(5));
+        assert!(busy.try_begin(&step(5, Step::Split(SplitPoint::Middle))));
     }
 
     #[test]
@@ -312,8 +339,8 @@ mod tests {
             replicas: Vec::new(),
         };
         let check = |epoch| {
-            let order = ShardStep { shard: ShardId(5), epoch, step: Step::Split(SplitPoint::Middle) };
-            check_epoch(current.clone(), &order)
+            let step = ShardStep { shard: ShardId(5), epoch, step: Step::Split(SplitPoint::Middle) };
+            check_epoch(current.clone(), &step)
         };
         assert_eq!(check(epoch(3, 4)), Ok(()));
         let stale =
