@@ -13,7 +13,9 @@ use quorate_base::types::{ClusterId, Key, NodeId};
 
 use crate::error::{Error, Result};
 use crate::wire::convert::kv::ForCluster;
-use crate::wire::convert::{at_most, cluster_bytes, cluster_of, range_of, range_out, required, sixteen};
+use crate::wire::convert::{
+    at_most, cluster_bytes, decode_cluster_id, decode_range, range_out, required, sixteen,
+};
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::arrange_request::Arrangement as Sent;
 
@@ -34,14 +36,16 @@ pub fn encode_table(table: AccessTable) -> Result<Key> {
 
 pub fn decode_table(stored: &StoredAccess) -> Result<AccessTable> {
     let table = v1::AccessTable::decode(stored.table.clone());
-    table_of(table.map_err(|error| Error::invalid("access", format!("cannot be decoded: {error}")))?)
+    decode_table_message(
+        table.map_err(|error| Error::invalid("access", format!("cannot be decoded: {error}")))?,
+    )
 }
 
 pub(super) fn stored_out(stored: StoredAccess) -> v1::StoredAccess {
     v1::StoredAccess { number: stored.number, table: stored.table }
 }
 
-pub(super) fn stored_of(stored: v1::StoredAccess) -> StoredAccess {
+pub(super) fn decode_stored_access(stored: v1::StoredAccess) -> StoredAccess {
     StoredAccess { number: stored.number, table: stored.table }
 }
 
@@ -56,7 +60,7 @@ pub(super) fn change_out(change: AccessChange) -> Sent {
 }
 
 pub fn list_access_of(request: v1::ListAccessRequest) -> Result<ForCluster<()>> {
-    Ok(((), cluster_of(&request.cluster_id)?))
+    Ok(((), decode_cluster_id(&request.cluster_id)?))
 }
 
 pub fn list_access_out(cluster: Option<ClusterId>) -> v1::ListAccessRequest {
@@ -74,13 +78,13 @@ pub fn access_out(overview: AccessOverview) -> v1::ListAccessResponse {
 pub fn access_of(response: v1::ListAccessResponse) -> Result<AccessOverview> {
     Ok(AccessOverview {
         number: response.number,
-        table: table_of(required("table", response.table)?)?,
+        table: decode_table_message(required("table", response.table)?)?,
         pending: response.pending_nodes.into_iter().map(NodeId).collect(),
     })
 }
 
 pub fn copy_request_of(request: v1::CopyAccessRequest) -> Result<ForCluster<()>> {
-    Ok(((), cluster_of(&request.cluster_id)?))
+    Ok(((), decode_cluster_id(&request.cluster_id)?))
 }
 
 pub fn copy_request_out(cluster: Option<ClusterId>) -> v1::CopyAccessRequest {
@@ -93,8 +97,9 @@ pub fn copy_out(copy: AccessCopy) -> v1::CopyAccessResponse {
 }
 
 pub fn copy_of(response: v1::CopyAccessResponse) -> Result<AccessCopy> {
-    let caller = if response.caller.is_empty() { None } else { Some(name_of("caller", &response.caller)?) };
-    Ok(AccessCopy::new(table_of(required("table", response.table)?)?, caller, response.is_admin))
+    let caller =
+        if response.caller.is_empty() { None } else { Some(decode_access_name("caller", &response.caller)?) };
+    Ok(AccessCopy::new(decode_table_message(required("table", response.table)?)?, caller, response.is_admin))
 }
 
 fn table_out(table: AccessTable) -> v1::AccessTable {
@@ -106,11 +111,11 @@ fn table_out(table: AccessTable) -> v1::AccessTable {
     }
 }
 
-fn table_of(table: v1::AccessTable) -> Result<AccessTable> {
+fn decode_table_message(table: v1::AccessTable) -> Result<AccessTable> {
     let (users, roles) = (table.users.into_iter(), table.roles.into_iter());
     Ok(AccessTable {
-        users: users.map(user_of).collect::<Result<_>>()?,
-        roles: roles.map(role_of).collect::<Result<_>>()?,
+        users: users.map(decode_user).collect::<Result<_>>()?,
+        roles: roles.map(decode_access_role).collect::<Result<_>>()?,
         accepts_certified: !table.refuse_certified,
         refused_certificates: table.refused_certificates,
     })
@@ -135,25 +140,25 @@ fn user_out(user: AccessUser) -> v1::AccessUser {
     }
 }
 
-pub(super) fn user_of(user: v1::AccessUser) -> Result<AccessUser> {
+pub(super) fn decode_user(user: v1::AccessUser) -> Result<AccessUser> {
     for certificate in &user.certificates {
         if certificate.is_empty() {
             return Err(Error::invalid("user.certificates", "must not be empty"));
         }
         at_most("user.certificates", "bytes", certificate.len(), CERTIFICATE_BYTES_MAX)?;
     }
-    let roles = user.roles.iter().map(|role| name_of("user.roles", role));
+    let roles = user.roles.iter().map(|role| decode_access_name("user.roles", role));
     Ok(AccessUser {
-        name: name_of("user.name", &user.name)?,
+        name: decode_access_name("user.name", &user.name)?,
         roles: roles.collect::<Result<_>>()?,
-        tokens: user.tokens.into_iter().map(token_of).collect::<Result<_>>()?,
+        tokens: user.tokens.into_iter().map(decode_token).collect::<Result<_>>()?,
         certificates: user.certificates,
-        password: user.password.map(password_of).transpose()?,
+        password: user.password.map(decode_password).transpose()?,
         change: user.change,
     })
 }
 
-fn password_of(password: v1::AccessPassword) -> Result<StoredPassword> {
+fn decode_password(password: v1::AccessPassword) -> Result<StoredPassword> {
     let hash = <[u8; 32]>::try_from(&*password.argon2id);
     let hash = hash.map_err(|_| Error::invalid("user.password.argon2id", "must be 32 bytes"))?;
     Ok(StoredPassword {
@@ -165,7 +170,7 @@ fn password_of(password: v1::AccessPassword) -> Result<StoredPassword> {
     })
 }
 
-fn token_of(token: v1::AccessToken) -> Result<AccessToken> {
+fn decode_token(token: v1::AccessToken) -> Result<AccessToken> {
     let hash = <[u8; 32]>::try_from(&*token.sha256);
     let hash = hash.map_err(|_| Error::invalid("token.sha256", "must be 32 bytes"))?;
     let expires_ms = (token.expires_ms != 0).then_some(token.expires_ms);
@@ -181,13 +186,17 @@ fn role_out(role: AccessRole) -> v1::AccessRole {
     v1::AccessRole { name: role.name.to_string(), keys: keys.collect(), level: level_out(role.level).into() }
 }
 
-pub(super) fn role_of(role: v1::AccessRole) -> Result<AccessRole> {
-    let level = level_of(&role)?;
+pub(super) fn decode_access_role(role: v1::AccessRole) -> Result<AccessRole> {
+    let level = decode_level(&role)?;
     let keys = role.keys.into_iter().map(|grant| {
-        let range = range_of("role.keys.range", required("role.keys.range", grant.range)?)?;
+        let range = decode_range("role.keys.range", required("role.keys.range", grant.range)?)?;
         Ok(KeyGrant { range, read: grant.read, write: grant.write })
     });
-    Ok(AccessRole { keys: keys.collect::<Result<_>>()?, name: name_of("role.name", &role.name)?, level })
+    Ok(AccessRole {
+        keys: keys.collect::<Result<_>>()?,
+        name: decode_access_name("role.name", &role.name)?,
+        level,
+    })
 }
 
 fn level_out(level: Level) -> v1::AccessLevel {
@@ -199,7 +208,7 @@ fn level_out(level: Level) -> v1::AccessLevel {
     }
 }
 
-fn level_of(role: &v1::AccessRole) -> Result<Level> {
+fn decode_level(role: &v1::AccessRole) -> Result<Level> {
     let level = v1::AccessLevel::try_from(role.level);
     let level = level.map_err(|_| Error::invalid("role.level", "is unknown to this version"))?;
     Ok(match level {
@@ -210,6 +219,6 @@ fn level_of(role: &v1::AccessRole) -> Result<Level> {
     })
 }
 
-pub(super) fn name_of(field: &str, name: &str) -> Result<AccessName> {
+pub(super) fn decode_access_name(field: &str, name: &str) -> Result<AccessName> {
     name.parse::<AccessName>().map_err(|reason| Error::invalid(field, reason))
 }

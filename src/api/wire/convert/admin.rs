@@ -17,10 +17,10 @@ use quorate_base::types::shard::{Epoch, Size as ShardSize};
 use quorate_base::types::{ClusterId, NodeId, ReplicaId, ShardId, Timestamp};
 
 use crate::error::{Error, Result};
-use crate::wire::convert::access::{change_out, name_of, role_of as access_role_of, user_of};
-use crate::wire::convert::cluster::{member_of, member_out, numbered, shard_of, shard_out};
+use crate::wire::convert::access::{change_out, decode_access_name, decode_access_role, decode_user};
+use crate::wire::convert::cluster::{decode_member, member_out, numbered, shard_of, shard_out};
 use crate::wire::convert::kv::ForCluster;
-use crate::wire::convert::{at_most, check_bound, cluster_bytes, cluster_of, required};
+use crate::wire::convert::{at_most, check_bound, cluster_bytes, decode_cluster_id, required};
 use crate::wire::proto::v1;
 use crate::wire::request::OverviewQuery;
 
@@ -33,7 +33,7 @@ const REPLICAS: [u32; 4] = [1, 3, 5, 7];
 
 pub fn overview_query_of(request: v1::OverviewRequest) -> Result<ForCluster<OverviewQuery>> {
     let query = OverviewQuery { shards: request.shards };
-    Ok((query, cluster_of(&request.cluster_id)?))
+    Ok((query, decode_cluster_id(&request.cluster_id)?))
 }
 
 pub fn overview_query_out(query: OverviewQuery, cluster: Option<ClusterId>) -> v1::OverviewRequest {
@@ -41,7 +41,7 @@ pub fn overview_query_out(query: OverviewQuery, cluster: Option<ClusterId>) -> v
 }
 
 pub fn starting_node_of(request: v1::OverviewRequest) -> Result<ForCluster<NodeId>> {
-    Ok((NodeId(request.starting_node), cluster_of(&request.cluster_id)?))
+    Ok((NodeId(request.starting_node), decode_cluster_id(&request.cluster_id)?))
 }
 
 /// Earlier releases ignore the node, and send all shards.
@@ -71,18 +71,18 @@ pub fn overview_of(response: v1::OverviewResponse) -> Result<Overview> {
         driver: NodeId(response.driver),
         at: Timestamp(response.at),
         paused: response.paused,
-        nodes: nodes.map(node_of).collect::<Result<_>>()?,
-        shards: shards.map(shard_view_of).collect::<Result<_>>()?,
-        operators: response.operators.into_iter().map(operator_of).collect(),
-        rules: rules.map(rule_of).collect::<Result<_>>()?,
-        settings: response.settings.into_iter().map(setting_of).collect(),
-        events: response.events.into_iter().map(event_of).collect(),
+        nodes: nodes.map(decode_node_overview).collect::<Result<_>>()?,
+        shards: shards.map(decode_shard_overview).collect::<Result<_>>()?,
+        operators: response.operators.into_iter().map(decode_operator).collect(),
+        rules: rules.map(decode_rule).collect::<Result<_>>()?,
+        settings: response.settings.into_iter().map(decode_setting).collect(),
+        events: response.events.into_iter().map(decode_event).collect(),
     })
 }
 
 pub fn explain_of(request: v1::ExplainRequest) -> Result<ForCluster<ShardId>> {
     let shard = ShardId(request.shard);
-    Ok((shard, cluster_of(&request.cluster_id)?))
+    Ok((shard, decode_cluster_id(&request.cluster_id)?))
 }
 
 pub fn explain_out(shard: ShardId, cluster: Option<ClusterId>) -> v1::ExplainRequest {
@@ -103,8 +103,8 @@ pub fn explained_out(explained: Explained) -> v1::ExplainResponse {
 pub fn explained_of(response: v1::ExplainResponse) -> Result<Explained> {
     let findings = response.findings.into_iter();
     Ok(Explained {
-        shard: shard_view_of(required("shard", response.shard)?)?,
-        rule: rule_of(required("rule", response.rule)?)?,
+        shard: decode_shard_overview(required("shard", response.shard)?)?,
+        rule: decode_rule(required("rule", response.rule)?)?,
         findings: findings
             .map(|found| Finding { aim: found.aim, state: found.state, text: found.text })
             .collect(),
@@ -113,13 +113,13 @@ pub fn explained_of(response: v1::ExplainResponse) -> Result<Explained> {
 
 pub fn arrangement_of(request: v1::ArrangeRequest) -> Result<ForCluster<Arrangement>> {
     use v1::arrange_request::Arrangement as Sent;
-    let cluster = cluster_of(&request.cluster_id)?;
+    let cluster = decode_cluster_id(&request.cluster_id)?;
     let arrangement = match required("arrangement", request.arrangement)? {
         Sent::SetDuty(set) => Arrangement::SetDuty {
-            duty: duty_of(set.duty())?,
+            duty: decode_duty(set.duty())?,
             node: NodeId(numbered("set_duty.node", set.node)?),
         },
-        Sent::SetRule(rule) => Arrangement::SetRule(rule_of(rule)?),
+        Sent::SetRule(rule) => Arrangement::SetRule(decode_rule(rule)?),
         Sent::DeleteRule(delete) => {
             check_bound("delete_rule.prefix", &delete.prefix)?;
             Arrangement::DeleteRule { prefix: delete.prefix }
@@ -141,19 +141,21 @@ pub fn arrangement_of(request: v1::ArrangeRequest) -> Result<ForCluster<Arrangem
         Sent::MergeShard(order) => {
             Arrangement::MergeShard { shard: ShardId(numbered("merge_shard.shard", order.shard)?) }
         }
-        Sent::CreateKeyspace(keyspace) => Arrangement::CreateKeyspace(definition_of(keyspace)?.keyspace),
-        Sent::DeleteKeyspace(delete) => Arrangement::DeleteKeyspace { name: keyspace_name_of(&delete.name)? },
+        Sent::CreateKeyspace(keyspace) => Arrangement::CreateKeyspace(decode_definition(keyspace)?.keyspace),
+        Sent::DeleteKeyspace(delete) => {
+            Arrangement::DeleteKeyspace { name: decode_keyspace_name(&delete.name)? }
+        }
         Sent::RemoveNode(remove) => {
             Arrangement::RemoveNode { node: NodeId(numbered("remove_node.node", remove.node)?) }
         }
-        Sent::PutUser(user) => Arrangement::ChangeAccess(AccessChange::PutUser(user_of(user)?)),
+        Sent::PutUser(user) => Arrangement::ChangeAccess(AccessChange::PutUser(decode_user(user)?)),
         Sent::DeleteUser(delete) => {
-            let name = name_of("delete_user.name", &delete.name)?;
+            let name = decode_access_name("delete_user.name", &delete.name)?;
             Arrangement::ChangeAccess(AccessChange::DeleteUser(name))
         }
-        Sent::PutRole(role) => Arrangement::ChangeAccess(AccessChange::PutRole(access_role_of(role)?)),
+        Sent::PutRole(role) => Arrangement::ChangeAccess(AccessChange::PutRole(decode_access_role(role)?)),
         Sent::DeleteRole(delete) => {
-            let name = name_of("delete_role.name", &delete.name)?;
+            let name = decode_access_name("delete_role.name", &delete.name)?;
             Arrangement::ChangeAccess(AccessChange::DeleteRole(name))
         }
         Sent::AcceptCertified(accepts) => Arrangement::ChangeAccess(AccessChange::AcceptCertified(accepts)),
@@ -205,7 +207,7 @@ pub fn arrangement_in(bytes: &[u8]) -> Result<Arrangement> {
 }
 
 pub fn list_keyspaces_of(request: v1::ListKeyspacesRequest) -> Result<ForCluster<()>> {
-    Ok(((), cluster_of(&request.cluster_id)?))
+    Ok(((), decode_cluster_id(&request.cluster_id)?))
 }
 
 pub fn list_keyspaces_out(cluster: Option<ClusterId>) -> v1::ListKeyspacesRequest {
@@ -217,11 +219,11 @@ pub fn keyspaces_out(definitions: Vec<Definition>) -> v1::ListKeyspacesResponse 
 }
 
 pub fn keyspaces_of(response: v1::ListKeyspacesResponse) -> Result<Vec<Definition>> {
-    response.keyspaces.into_iter().map(definition_of).collect()
+    response.keyspaces.into_iter().map(decode_definition).collect()
 }
 
 pub fn list_usage_of(request: v1::ListKeyspaceUsageRequest) -> Result<ForCluster<()>> {
-    Ok(((), cluster_of(&request.cluster_id)?))
+    Ok(((), decode_cluster_id(&request.cluster_id)?))
 }
 
 pub fn list_usage_out(cluster: Option<ClusterId>) -> v1::ListKeyspaceUsageRequest {
@@ -259,20 +261,20 @@ pub(super) fn definition_out(definition: Definition) -> v1::Keyspace {
 }
 
 /// Checks a keyspace.
-pub(super) fn definition_of(sent: v1::Keyspace) -> Result<Definition> {
+pub(super) fn decode_definition(sent: v1::Keyspace) -> Result<Definition> {
     let optional = |number: u32| (number != 0).then_some(number);
     let layout = sent.hash.map_or(Layout::Ordered, |hash| {
         Layout::Hash(Buckets::of(optional(hash.buckets), optional(hash.parts)))
     });
     let prefix = (!sent.prefix.is_empty()).then_some(sent.prefix);
-    let keyspace = Keyspace::new(keyspace_name_of(&sent.name)?, prefix, layout);
+    let keyspace = Keyspace::new(decode_keyspace_name(&sent.name)?, prefix, layout);
     Ok(Definition {
         keyspace: keyspace.map_err(|reason| Error::invalid("keyspace", reason))?,
         retired: sent.retired,
     })
 }
 
-fn keyspace_name_of(name: &str) -> Result<KeyspaceName> {
+fn decode_keyspace_name(name: &str) -> Result<KeyspaceName> {
     let name = name.parse::<KeyspaceName>();
     name.map_err(|reason| Error::invalid("keyspace.name", reason))
 }
@@ -291,7 +293,7 @@ pub(super) fn rule_out(rule: Rule) -> v1::Rule {
 }
 
 /// Checks a rule.
-pub(super) fn rule_of(rule: v1::Rule) -> Result<Rule> {
+pub(super) fn decode_rule(rule: v1::Rule) -> Result<Rule> {
     check_bound("rule.prefix", &rule.prefix)?;
     if !REPLICAS.contains(&rule.replicas) {
         let reason = format!("must be 1, 3, 5 or 7, not {}", rule.replicas);
@@ -299,7 +301,7 @@ pub(super) fn rule_of(rule: v1::Rule) -> Result<Rule> {
     }
     let labels = |field, labels: Vec<v1::Label>| -> Result<Vec<Label>> {
         at_most(field, "labels", labels.len(), LABELS_MAX)?;
-        labels.into_iter().map(label_of).collect()
+        labels.into_iter().map(decode_label).collect()
     };
     let spread = match rule.spread.is_empty() {
         true => Rule::default().spread,
@@ -320,7 +322,7 @@ fn label_out(label: Label) -> v1::Label {
     v1::Label { name: label.name, value: label.value }
 }
 
-fn label_of(label: v1::Label) -> Result<Label> {
+fn decode_label(label: v1::Label) -> Result<Label> {
     check_name("label.name", &label.name)?;
     check_chars("label.value", &label.value)?;
     Ok(Label { name: label.name, value: label.value })
@@ -345,7 +347,7 @@ fn duty_out(duty: Duty) -> v1::Duty {
     }
 }
 
-fn duty_of(duty: v1::Duty) -> Result<Duty> {
+fn decode_duty(duty: v1::Duty) -> Result<Duty> {
     Ok(match duty {
         v1::Duty::Unspecified => Duty::Serve,
         v1::Duty::Drain => Duty::Drain,
@@ -361,7 +363,7 @@ fn role_out(role: Role) -> v1::NodeRole {
     }
 }
 
-fn role_of(role: v1::NodeRole) -> Role {
+fn decode_node_role(role: v1::NodeRole) -> Role {
     match role {
         v1::NodeRole::Unspecified => Role::Both,
         v1::NodeRole::Data => Role::Data,
@@ -388,10 +390,10 @@ pub(super) fn node_report_out(report: NodeReport) -> v1::NodeReport {
 }
 
 /// How a node does.
-pub(super) fn node_report_of(report: v1::NodeReport) -> Result<NodeReport> {
+pub(super) fn decode_node_report(report: v1::NodeReport) -> Result<NodeReport> {
     at_most("node.labels", "labels", report.labels.len(), LABELS_MAX)?;
-    let role = role_of(report.role());
-    let labels = report.labels.into_iter().map(label_of);
+    let role = decode_node_role(report.role());
+    let labels = report.labels.into_iter().map(decode_label);
     let labels = labels.map(|label| label.map(|label| (label.name, label.value)));
     Ok(NodeReport {
         node: NodeId(numbered("node.node", report.node)?),
@@ -438,7 +440,7 @@ pub(super) fn shard_report_out(report: ShardReport) -> v1::ShardReport {
 }
 
 /// How a shard does.
-pub(super) fn shard_report_of(report: v1::ShardReport) -> Result<ShardReport> {
+pub(super) fn decode_shard_report(report: v1::ShardReport) -> Result<ShardReport> {
     for key in &report.sample {
         check_bound("sample", key)?;
     }
@@ -472,11 +474,11 @@ fn node_out(node: NodeOverview) -> v1::NodeOverview {
     }
 }
 
-fn node_of(node: v1::NodeOverview) -> Result<NodeOverview> {
+fn decode_node_overview(node: v1::NodeOverview) -> Result<NodeOverview> {
     Ok(NodeOverview {
-        duty: duty_of(node.duty())?,
-        member: member_of(required("node.member", node.member)?)?,
-        report: node.report.map(node_report_of).transpose()?,
+        duty: decode_duty(node.duty())?,
+        member: decode_member(required("node.member", node.member)?)?,
+        report: node.report.map(decode_node_report).transpose()?,
         health: node.health,
         silent_for: Duration::from_millis(node.silent_for_ms),
         replicas: node.replicas,
@@ -493,10 +495,10 @@ fn shard_view_out(shard: ShardOverview) -> v1::ShardOverview {
     }
 }
 
-fn shard_view_of(shard: v1::ShardOverview) -> Result<ShardOverview> {
+fn decode_shard_overview(shard: v1::ShardOverview) -> Result<ShardOverview> {
     Ok(ShardOverview {
         shard: shard_of(required("shard", shard.shard)?)?,
-        report: shard.report.map(shard_report_of).transpose()?,
+        report: shard.report.map(decode_shard_report).transpose()?,
         busy_for: Duration::from_millis(shard.busy_for_ms),
         quiet_for: Duration::from_millis(shard.quiet_for_ms),
     })
@@ -519,7 +521,7 @@ fn operator_out(operator: OperatorOverview) -> v1::OperatorOverview {
     }
 }
 
-fn operator_of(operator: v1::OperatorOverview) -> OperatorOverview {
+fn decode_operator(operator: v1::OperatorOverview) -> OperatorOverview {
     OperatorOverview {
         shard: ShardId(operator.shard),
         number: operator.number,
@@ -540,7 +542,7 @@ fn setting_out(setting: Setting) -> v1::Setting {
     v1::Setting { name: setting.name, value: setting.value, is_set: setting.is_set }
 }
 
-fn setting_of(setting: v1::Setting) -> Setting {
+fn decode_setting(setting: v1::Setting) -> Setting {
     Setting { name: setting.name, value: setting.value, is_set: setting.is_set }
 }
 
@@ -548,6 +550,6 @@ fn event_out(event: Event) -> v1::Event {
     v1::Event { at: event.at.0, text: event.text }
 }
 
-fn event_of(event: v1::Event) -> Event {
+fn decode_event(event: v1::Event) -> Event {
     Event { at: Timestamp(event.at), text: event.text }
 }

@@ -8,8 +8,8 @@ use crate::error::{Error, Result};
 use crate::wire::convert::kv;
 use crate::wire::convert::kv::ForCluster;
 use crate::wire::convert::{
-    Size, cluster_bytes, cluster_of, group_number, group_of, node_of, range_of, range_out, required, sixteen,
-    sixteen_bytes,
+    Size, cluster_bytes, decode_cluster_id, decode_node_id, decode_range, group_number, group_of, range_out,
+    required, sixteen, sixteen_bytes,
 };
 use crate::wire::proto::v1;
 use crate::wire::request::{
@@ -19,7 +19,7 @@ use crate::wire::request::{
 
 pub fn status_request_of(request: v1::StatusRequest) -> Result<ForCluster<StatusQuery>> {
     let query = StatusQuery { state_hash: request.state_hash };
-    Ok((query, cluster_of(&request.cluster_id)?))
+    Ok((query, decode_cluster_id(&request.cluster_id)?))
 }
 
 pub fn status_request_out(query: StatusQuery, cluster: Option<ClusterId>) -> v1::StatusRequest {
@@ -27,8 +27,8 @@ pub fn status_request_out(query: StatusQuery, cluster: Option<ClusterId>) -> v1:
 }
 
 pub fn member_status_of(request: v1::MemberStatusRequest) -> Result<ForCluster<NodeId>> {
-    let node = node_of(request.node).ok_or_else(|| Error::invalid("node", "must be at least 1"))?;
-    Ok((node, cluster_of(&request.cluster_id)?))
+    let node = decode_node_id(request.node).ok_or_else(|| Error::invalid("node", "must be at least 1"))?;
+    Ok((node, decode_cluster_id(&request.cluster_id)?))
 }
 
 pub fn member_status_out(node: NodeId, cluster: Option<ClusterId>) -> v1::MemberStatusRequest {
@@ -36,7 +36,7 @@ pub fn member_status_out(node: NodeId, cluster: Option<ClusterId>) -> v1::Member
 }
 
 pub fn describe_node_of(request: v1::DescribeNodeRequest) -> Result<ForCluster<()>> {
-    Ok(((), cluster_of(&request.cluster_id)?))
+    Ok(((), decode_cluster_id(&request.cluster_id)?))
 }
 
 pub fn describe_node_out(cluster: Option<ClusterId>) -> v1::DescribeNodeRequest {
@@ -44,8 +44,8 @@ pub fn describe_node_out(cluster: Option<ClusterId>) -> v1::DescribeNodeRequest 
 }
 
 pub fn transfer_of(request: v1::TransferLeaderRequest) -> Result<ForCluster<TransferLeader>> {
-    let transfer = TransferLeader { group: group_of(request.group), to: node_of(request.to) };
-    Ok((transfer, cluster_of(&request.cluster_id)?))
+    let transfer = TransferLeader { group: group_of(request.group), to: decode_node_id(request.to) };
+    Ok((transfer, decode_cluster_id(&request.cluster_id)?))
 }
 
 pub fn transfer_out(transfer: TransferLeader, cluster: Option<ClusterId>) -> v1::TransferLeaderRequest {
@@ -57,7 +57,7 @@ pub fn transfer_out(transfer: TransferLeader, cluster: Option<ClusterId>) -> v1:
 }
 
 pub fn split_of(request: v1::SplitShardRequest) -> Result<ForCluster<SplitShard>> {
-    let cluster = cluster_of(&request.cluster_id)?;
+    let cluster = decode_cluster_id(&request.cluster_id)?;
     if request.shard == 0 {
         return Err(Error::invalid("shard", "must be at least 1"));
     }
@@ -84,7 +84,7 @@ fn key_in_shard(key: Key) -> Result<Key> {
 }
 
 pub fn hold_of(request: v1::HoldHistoryRequest) -> Result<ForCluster<HoldHistory>> {
-    let (cluster, key) = (cluster_of(&request.cluster_id)?, key_in_shard(request.key)?);
+    let (cluster, key) = (decode_cluster_id(&request.cluster_id)?, key_in_shard(request.key)?);
     Ok((HoldHistory { key, from: Timestamp(request.oldest_timestamp) }, cluster))
 }
 
@@ -101,7 +101,7 @@ pub fn held_of(response: v1::HoldHistoryResponse) -> Result<ShardDescriptor> {
 }
 
 pub fn raise_of(request: v1::RaiseTimestampRequest) -> Result<ForCluster<RaiseTimestamp>> {
-    let (cluster, key) = (cluster_of(&request.cluster_id)?, key_in_shard(request.key)?);
+    let (cluster, key) = (decode_cluster_id(&request.cluster_id)?, key_in_shard(request.key)?);
     let at_least = Timestamp(request.at_least);
     Ok((RaiseTimestamp { key, at_least, skip_undecided: request.skip_undecided }, cluster))
 }
@@ -138,12 +138,12 @@ pub fn raised_of(response: v1::RaiseTimestampResponse) -> Result<ReadableShard> 
 
 pub fn changes_request_of(request: v1::ReadChangesRequest) -> Result<ForCluster<ReadChanges>> {
     let wanted = ReadChanges {
-        range: range_of("range", request.range.unwrap_or_default())?,
+        range: decode_range("range", request.range.unwrap_or_default())?,
         after: Timestamp(request.after),
         up_to: Timestamp(request.up_to),
-        below: below_of(request.below),
+        below: decode_optional_timestamp(request.below),
     };
-    Ok((wanted, cluster_of(&request.cluster_id)?))
+    Ok((wanted, decode_cluster_id(&request.cluster_id)?))
 }
 
 pub fn changes_request_out(wanted: ReadChanges, cluster: Option<ClusterId>) -> v1::ReadChangesRequest {
@@ -167,12 +167,12 @@ pub fn changes_out(page: ChangesPage) -> v1::ReadChangesResponse {
 pub fn changes_of(response: v1::ReadChangesResponse) -> Result<ChangesPage> {
     Ok(ChangesPage {
         versions: response.versions.into_iter().map(kv::decode_version).collect(),
-        rest: response.resume.map(|range| range_of("resume", range)).transpose()?,
-        rest_below: below_of(response.resume_below),
+        rest: response.resume.map(|range| decode_range("resume", range)).transpose()?,
+        rest_below: decode_optional_timestamp(response.resume_below),
     })
 }
 
-fn below_of(timestamp: u64) -> Option<Timestamp> {
+fn decode_optional_timestamp(timestamp: u64) -> Option<Timestamp> {
     (timestamp != 0).then_some(Timestamp(timestamp))
 }
 
@@ -181,7 +181,7 @@ pub fn add_replica_of(request: v1::AddReplicaRequest) -> Result<ForCluster<AddRe
         shard: ShardId(numbered("shard", request.shard)?),
         node: NodeId(numbered("node", request.node)?),
     };
-    Ok((add, cluster_of(&request.cluster_id)?))
+    Ok((add, decode_cluster_id(&request.cluster_id)?))
 }
 
 pub fn add_replica_out(add: AddReplica, cluster: Option<ClusterId>) -> v1::AddReplicaRequest {
@@ -193,7 +193,7 @@ pub fn remove_replica_of(request: v1::RemoveReplicaRequest) -> Result<ForCluster
         shard: ShardId(numbered("shard", request.shard)?),
         replica: ReplicaId(numbered("replica", request.replica)?),
     };
-    Ok((name, cluster_of(&request.cluster_id)?))
+    Ok((name, decode_cluster_id(&request.cluster_id)?))
 }
 
 pub fn remove_replica_out(name: ReplicaName, cluster: Option<ClusterId>) -> v1::RemoveReplicaRequest {
@@ -234,11 +234,11 @@ pub fn status_out(status: NodeStatus) -> v1::StatusResponse {
 }
 
 pub fn status_of(response: v1::StatusResponse) -> Result<NodeStatus> {
-    let groups = response.groups.into_iter().map(group_status_of);
-    let members = response.members.into_iter().map(member_of);
+    let groups = response.groups.into_iter().map(decode_group_status);
+    let members = response.members.into_iter().map(decode_member);
     Ok(NodeStatus {
         cluster: ClusterId(sixteen("cluster_id", &response.cluster_id)?),
-        member: member_of(required("member", response.member)?)?,
+        member: decode_member(required("member", response.member)?)?,
         version: response.version,
         uptime_s: response.uptime_s,
         ready: response.ready,
@@ -259,7 +259,7 @@ pub(super) fn member_out(member: Member) -> v1::Member {
     }
 }
 
-pub(super) fn member_of(member: v1::Member) -> Result<Member> {
+pub(super) fn decode_member(member: v1::Member) -> Result<Member> {
     Ok(Member {
         id: NodeId(member.id),
         incarnation: Incarnation(sixteen("member.incarnation", &member.incarnation)?),
@@ -284,7 +284,7 @@ fn group_out(status: GroupStatus) -> v1::GroupStatus {
     }
 }
 
-fn group_status_of(status: v1::GroupStatus) -> Result<GroupStatus> {
+fn decode_group_status(status: v1::GroupStatus) -> Result<GroupStatus> {
     Ok(GroupStatus {
         group: group_of(status.group),
         replica: ReplicaId(status.replica),
@@ -303,7 +303,7 @@ pub(super) fn replica_out(replica: Replica) -> v1::Replica {
     v1::Replica { id: replica.id.0, node: replica.node.0 }
 }
 
-pub(super) fn replica_of(replica: v1::Replica) -> Replica {
+pub(super) fn decode_replica(replica: v1::Replica) -> Replica {
     Replica { id: ReplicaId(replica.id), node: NodeId(replica.node) }
 }
 
@@ -319,10 +319,10 @@ pub fn shard_out(shard: ShardDescriptor) -> v1::ShardDescriptor {
 }
 
 pub fn shard_of(shard: v1::ShardDescriptor) -> Result<ShardDescriptor> {
-    let replicas = shard.replicas.into_iter().map(replica_of);
+    let replicas = shard.replicas.into_iter().map(decode_replica);
     Ok(ShardDescriptor {
         id: ShardId(shard.id),
-        range: range_of("shard.range", required("shard.range", shard.range)?)?,
+        range: decode_range("shard.range", required("shard.range", shard.range)?)?,
         epoch: Epoch { conf: shard.conf_epoch, bounds: shard.bounds_epoch },
         replicas: replicas.collect(),
     })

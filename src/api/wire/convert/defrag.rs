@@ -5,7 +5,7 @@ use quorate_base::types::defrag::{DefragAnswer, DefragRequest};
 
 use crate::error::Result;
 use crate::wire::convert::kv::ForCluster;
-use crate::wire::convert::{cluster_bytes, cluster_of, node_of, required};
+use crate::wire::convert::{cluster_bytes, decode_cluster_id, decode_node_id, required};
 use crate::wire::proto::v1;
 
 pub fn request_out(request: DefragRequest, cluster: Option<ClusterId>) -> v1::DefragRequest {
@@ -18,8 +18,8 @@ pub fn request_out(request: DefragRequest, cluster: Option<ClusterId>) -> v1::De
 }
 
 pub fn request_of(message: v1::DefragRequest) -> Result<ForCluster<DefragRequest>> {
-    let node = required("node", node_of(message.node))?;
-    Ok((DefragRequest::new(node, message.force, message.ticket), cluster_of(&message.cluster_id)?))
+    let node = required("node", decode_node_id(message.node))?;
+    Ok((DefragRequest::new(node, message.force, message.ticket), decode_cluster_id(&message.cluster_id)?))
 }
 
 pub fn answer_out(answer: DefragAnswer) -> v1::DefragResponse {

@@ -8,7 +8,7 @@ use quorate_base::types::RequestId;
 use quorate_base::types::keyspace::ETCD_KEYSPACE;
 
 use crate::error::{Effect, Error, Result};
-use crate::wire::convert::{range_of, range_out, required};
+use crate::wire::convert::{decode_range, range_out, required};
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::etcd_request::Request;
 use crate::wire::proto::v1::etcd_response::Result as Outcome;
@@ -63,12 +63,12 @@ pub fn request_of(request: v1::EtcdRequest) -> Result<EtcdRequest> {
     Ok(EtcdRequest {
         id: RequestId(super::sixteen("id", &id)?),
         keyspace: keyspace.parse().map_err(|reason: String| Error::invalid("keyspace", reason))?,
-        command: command_of(required("request", request)?)?,
-        foreign: foreign.into_iter().map(|range| range_of("foreign", range)).collect::<Result<_>>()?,
+        command: decode_command(required("request", request)?)?,
+        foreign: foreign.into_iter().map(|range| decode_range("foreign", range)).collect::<Result<_>>()?,
     })
 }
 
-fn command_of(request: Request) -> Result<EtcdCommand> {
+fn decode_command(request: Request) -> Result<EtcdCommand> {
     Ok(match request {
         Request::Put(put) => EtcdCommand::Put(decoded("put", put)?),
         Request::DeleteRange(delete) => EtcdCommand::DeleteRange(decoded("delete_range", delete)?),

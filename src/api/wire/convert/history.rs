@@ -6,7 +6,7 @@ use quorate_base::types::samples::{Answers, HistoryPart, HistoryQuery, NodeFacts
 use quorate_base::types::{Key, NodeId, ShardId};
 
 use crate::error::{Error, Result};
-use crate::wire::convert::inspection::{disk_of, disk_out};
+use crate::wire::convert::inspection::{decode_disk, disk_out};
 use crate::wire::convert::required;
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::history_sample::ShardLoad;
@@ -53,8 +53,15 @@ pub fn part_of(message: v1::ReadHistoryResponse) -> Result<HistoryPart> {
     // A slice would keep the whole message in memory.
     let starts = shard_starts.iter().map(|start| (ShardId(start.shard), Key::copy_from_slice(&start.key)));
     Ok(HistoryPart {
-        facts: NodeFacts { version, engine, memory_bytes, watches, last_backup_ms, disk: disk.map(disk_of) },
-        samples: samples.into_iter().map(sample_of).collect::<Result<_>>()?,
+        facts: NodeFacts {
+            version,
+            engine,
+            memory_bytes,
+            watches,
+            last_backup_ms,
+            disk: disk.map(decode_disk),
+        },
+        samples: samples.into_iter().map(decode_sample).collect::<Result<_>>()?,
         shard_starts: starts.collect(),
     })
 }
@@ -77,10 +84,10 @@ fn sample_out(sample: &Sample) -> v1::HistorySample {
     }
 }
 
-fn sample_of(message: v1::HistorySample) -> Result<Sample> {
+fn decode_sample(message: v1::HistorySample) -> Result<Sample> {
     let load_of = |ShardLoad { shard, operations, bytes }| (ShardId(shard), Load { operations, bytes });
-    let reads = answers_of(required("reads", message.reads)?)?;
-    let writes = answers_of(required("writes", message.writes)?)?;
+    let reads = decode_answers(required("reads", message.reads)?)?;
+    let writes = decode_answers(required("writes", message.writes)?)?;
     Ok(Sample {
         node: NodeId(message.node),
         end_ms: message.end_ms,
@@ -100,7 +107,7 @@ fn answers_out(answers: &Answers) -> v1::history_sample::Answers {
     v1::history_sample::Answers { buckets, counts, failed: answers.failed }
 }
 
-fn answers_of(message: v1::history_sample::Answers) -> Result<Answers> {
+fn decode_answers(message: v1::history_sample::Answers) -> Result<Answers> {
     if message.buckets.len() != message.counts.len() {
         return Err(Error::invalid("counts", "must have one number for each bucket"));
     }

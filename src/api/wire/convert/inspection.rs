@@ -10,9 +10,9 @@ use quorate_base::types::token_ends::ExpiringToken;
 use quorate_base::types::{ClusterId, ShardId};
 
 use crate::error::{Error, Result};
-use crate::wire::convert::admin::{node_report_of, node_report_out};
+use crate::wire::convert::admin::{decode_node_report, node_report_out};
 use crate::wire::convert::kv::ForCluster;
-use crate::wire::convert::{cluster_bytes, cluster_of, node_of};
+use crate::wire::convert::{cluster_bytes, decode_cluster_id, decode_node_id};
 use crate::wire::proto::v1;
 
 pub fn query_out(query: InspectionQuery, cluster: Option<ClusterId>) -> v1::InspectRequest {
@@ -25,7 +25,7 @@ pub fn query_out(query: InspectionQuery, cluster: Option<ClusterId>) -> v1::Insp
 
 pub fn query_of(request: v1::InspectRequest) -> Result<ForCluster<InspectionQuery>> {
     let shard = (request.shard != 0).then_some(ShardId(request.shard));
-    Ok((InspectionQuery::new(node_of(request.node), shard), cluster_of(&request.cluster_id)?))
+    Ok((InspectionQuery::new(decode_node_id(request.node), shard), decode_cluster_id(&request.cluster_id)?))
 }
 
 pub fn inspection_out(inspection: Inspection) -> v1::InspectResponse {
@@ -64,8 +64,8 @@ pub fn inspection_out(inspection: Inspection) -> v1::InspectResponse {
 pub fn inspection_of(message: v1::InspectResponse) -> Result<Inspection> {
     let mut inspection = Inspection::default();
     inspection.totals = totals_in(&message);
-    inspection.report = message.report.map(node_report_of).transpose()?;
-    inspection.disk = message.disk.map(disk_of);
+    inspection.report = message.report.map(decode_node_report).transpose()?;
+    inspection.disk = message.disk.map(decode_disk);
     inspection.refuses_puts = message.refuses_puts;
     inspection.space_returns_in = message.space_returns_in_ms.map(Duration::from_millis);
     inspection.history_held = message.history_held_ms.map(Duration::from_millis);
@@ -73,14 +73,14 @@ pub fn inspection_of(message: v1::InspectResponse) -> Result<Inspection> {
     inspection.read_time = message.read_time_us.map(Duration::from_micros);
     inspection.clock_ahead_ms = message.clock_ahead_ms;
     inspection.certificate_left_s = message.certificate_left_s;
-    inspection.expiring_tokens = message.expiring_tokens.into_iter().map(token_of).collect();
+    inspection.expiring_tokens = message.expiring_tokens.into_iter().map(decode_token).collect();
     inspection.backup_age = message.backup_age_ms.map(Duration::from_millis);
     inspection.standby_behind = message.standby_behind_ms.map(Duration::from_millis);
     inspection.groups_lacking_replicas = message.groups_lacking_replicas;
-    let shards = message.shards.into_iter().map(|sample| Ok((ShardId(sample.shard), sample_of(sample)?)));
+    let shards = message.shards.into_iter().map(|sample| Ok((ShardId(sample.shard), decode_sample(sample)?)));
     inspection.shards = shards.collect::<Result<_>>()?;
-    inspection.failed_conditions = sample_of(message.failed_condition_keys.unwrap_or_default())?;
-    inspection.slowed_callers = message.slowed_callers.into_iter().map(caller_of).collect();
+    inspection.failed_conditions = decode_sample(message.failed_condition_keys.unwrap_or_default())?;
+    inspection.slowed_callers = message.slowed_callers.into_iter().map(decode_caller).collect();
     Ok(inspection)
 }
 
@@ -94,7 +94,7 @@ pub(super) fn disk_out(disk: DiskParts) -> v1::DiskParts {
     }
 }
 
-pub(super) fn disk_of(message: v1::DiskParts) -> DiskParts {
+pub(super) fn decode_disk(message: v1::DiskParts) -> DiskParts {
     let mut disk = DiskParts::default();
     disk.engine = message.engine_bytes;
     disk.versions = message.versions_bytes;
@@ -118,11 +118,11 @@ fn token_out(token: ExpiringToken) -> v1::ExpiringToken {
     v1::ExpiringToken { user: token.user, left_s: token.left_s }
 }
 
-fn token_of(message: v1::ExpiringToken) -> ExpiringToken {
+fn decode_token(message: v1::ExpiringToken) -> ExpiringToken {
     ExpiringToken { left_s: message.left_s, user: message.user }
 }
 
-fn caller_of(message: v1::SlowedCaller) -> SlowedCaller {
+fn decode_caller(message: v1::SlowedCaller) -> SlowedCaller {
     let mut caller = SlowedCaller::default();
     (caller.name, caller.limited, caller.refused) = (message.name, message.limited, message.refused);
     caller
@@ -139,7 +139,7 @@ fn sample_out(sample: KeySample) -> v1::KeySample {
     }
 }
 
-fn sample_of(message: v1::KeySample) -> Result<KeySample> {
+fn decode_sample(message: v1::KeySample) -> Result<KeySample> {
     if message.keys.len() > message.size as usize {
         return Err(Error::invalid("size", "must count all keys of the sample"));
     }

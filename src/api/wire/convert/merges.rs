@@ -43,17 +43,17 @@ pub fn request_of(request: v1::MergeRequest) -> Result<MergeRequest> {
         }
         request::Step::Freeze(freeze) => MergeRequest::Freeze {
             shard: ShardId(freeze.shard),
-            attempt: attempt_of("freeze.attempt", freeze.attempt)?,
+            attempt: decode_attempt("freeze.attempt", freeze.attempt)?,
             epoch: Epoch { conf: freeze.conf_epoch, bounds: freeze.bounds_epoch },
         },
         request::Step::Unfreeze(unfreeze) => MergeRequest::Unfreeze {
             shard: ShardId(unfreeze.shard),
-            attempt: attempt_of("unfreeze.attempt", unfreeze.attempt)?,
+            attempt: decode_attempt("unfreeze.attempt", unfreeze.attempt)?,
             settled: position_of(required("unfreeze.settled", unfreeze.settled)?),
         },
         request::Step::Fate(fate) => MergeRequest::MergeResult {
             right: ShardId(fate.right),
-            attempt: attempt_of("fate.attempt", fate.attempt)?,
+            attempt: decode_attempt("fate.attempt", fate.attempt)?,
         },
         request::Step::Remains(remains) => MergeRequest::RemainingReplicas(shards(remains.shards)),
     })
@@ -97,7 +97,7 @@ pub fn reply_of(response: v1::MergeResponse) -> Result<MergeReply> {
         }),
         response::Reply::Unfreeze(_) => MergeReply::Unfreeze,
         response::Reply::Fate(fate) => MergeReply::MergeResult(
-            fate_of(fate.fate)?,
+            decode_merge_result(fate.fate)?,
             position_of(required("fate.position", fate.position)?),
         ),
         response::Reply::Remains(remains) => MergeReply::RemainingReplicas(shards(remains.shards)),
@@ -112,7 +112,7 @@ fn attempt_out(attempt: MergeAttempt) -> v1::MergeAttempt {
     }
 }
 
-fn attempt_of(field: &str, attempt: Option<v1::MergeAttempt>) -> Result<MergeAttempt> {
+fn decode_attempt(field: &str, attempt: Option<v1::MergeAttempt>) -> Result<MergeAttempt> {
     let attempt = required(field, attempt)?;
     Ok(MergeAttempt {
         bounds: attempt.bounds,
@@ -130,7 +130,7 @@ fn fate_out(fate: MergeResult) -> v1::MergeFate {
     }
 }
 
-fn fate_of(number: i32) -> Result<MergeResult> {
+fn decode_merge_result(number: i32) -> Result<MergeResult> {
     match v1::MergeFate::try_from(number) {
         Ok(v1::MergeFate::Open) => Ok(MergeResult::Open),
         Ok(v1::MergeFate::Absorbed) => Ok(MergeResult::Absorbed),

@@ -39,7 +39,7 @@ pub fn group_of(number: u64) -> GroupId {
     ShardId(number).group()
 }
 
-fn node_of(number: u64) -> Option<NodeId> {
+fn decode_node_id(number: u64) -> Option<NodeId> {
     (number != 0).then_some(NodeId(number))
 }
 
@@ -59,7 +59,7 @@ fn optional_sixteen(field: &str, bytes: &[u8]) -> Result<Option<[u8; 16]>> {
     sixteen(field, bytes).map(Some)
 }
 
-fn cluster_of(bytes: &[u8]) -> Result<Option<ClusterId>> {
+fn decode_cluster_id(bytes: &[u8]) -> Result<Option<ClusterId>> {
     Ok(optional_sixteen("cluster_id", bytes)?.map(ClusterId))
 }
 
@@ -112,7 +112,7 @@ impl Size {
     }
 }
 
-fn range_of(field: &str, range: v1::KeyRange) -> Result<KeyRange> {
+fn decode_range(field: &str, range: v1::KeyRange) -> Result<KeyRange> {
     // The successor of the longest key is one byte longer than a key.
     for bound in [&range.start, &range.end] {
         at_most(field, "bytes", bound.len(), KEY_BYTES_MAX + 1)?;

@@ -13,18 +13,18 @@ use quorate_base::types::shard::{Epoch, ShardDescriptor};
 use quorate_base::types::{ClusterId, Incarnation, Key, NodeId, ShardId};
 
 use crate::error::{Error, Result};
-use crate::wire::convert::access::{stored_of, stored_out};
+use crate::wire::convert::access::{decode_stored_access, stored_out};
 use crate::wire::convert::admin::{
-    arrangement_bytes, arrangement_in, definition_of, definition_out, node_report_of, node_report_out,
-    rule_of, rule_out, shard_report_of, shard_report_out, usage_of, usage_out,
+    arrangement_bytes, arrangement_in, decode_definition, decode_node_report, decode_rule,
+    decode_shard_report, definition_out, node_report_out, rule_out, shard_report_out, usage_of, usage_out,
 };
 use crate::wire::convert::cluster::{
-    member_of, member_out, numbered, replica_of, replica_out, shard_of, shard_out,
+    decode_member, decode_replica, member_out, numbered, replica_out, shard_of, shard_out,
 };
 use crate::wire::convert::kv::ForCluster;
 use crate::wire::convert::transport::{initial_node_of, initial_node_out};
 use crate::wire::convert::{
-    at_most, check_bound, cluster_bytes, cluster_of, required, sixteen, sixteen_bytes,
+    at_most, check_bound, cluster_bytes, decode_cluster_id, required, sixteen, sixteen_bytes,
 };
 use crate::wire::proto::v1;
 use crate::wire::request::{JoinRequest, JoinResponse, ShardRoute};
@@ -58,7 +58,7 @@ pub fn command_out(command: PlacementCommand) -> v1::ChangePlacementRequest {
 }
 
 /// Rejects commands that have fields of their own, because their checks would be skipped.
-fn logged_of(logged: &[u8]) -> Result<PlacementCommand> {
+fn decode_logged_command(logged: &[u8]) -> Result<PlacementCommand> {
     let command = value::decode("a change of placement", LOGGED_FORMAT, logged)
         .map_err(|error| Error::invalid("logged", error.to_string()))?;
     match command {
@@ -71,10 +71,10 @@ fn logged_of(logged: &[u8]) -> Result<PlacementCommand> {
         PlacementCommand::SetAccess { .. } => {
             Err(Error::invalid("logged", "only placement's leader changes users and roles"))
         }
-        PlacementCommand::SetRule(rule) => Ok(PlacementCommand::SetRule(rule_of(rule_out(rule))?)),
+        PlacementCommand::SetRule(rule) => Ok(PlacementCommand::SetRule(decode_rule(rule_out(rule))?)),
         PlacementCommand::CreateKeyspace(keyspace) => {
             let sent = definition_out(Definition { keyspace, retired: false });
-            let checked = definition_of(sent)?.keyspace;
+            let checked = decode_definition(sent)?.keyspace;
             Ok(PlacementCommand::CreateKeyspace(checked))
         }
         other @ (PlacementCommand::DescribeNode { .. }
@@ -95,15 +95,15 @@ const IDS_AT_ONCE_MAX: usize = 1_000;
 pub fn command_of(request: v1::ChangePlacementRequest) -> Result<PlacementCommand> {
     use v1::change_placement_request::Command;
     Ok(match required("command", request.command)? {
-        Command::RecordMember(member) => PlacementCommand::RecordMember(member_of(member)?),
-        Command::RecordShard(shard) => PlacementCommand::RecordShard(recorded_of(shard)?),
+        Command::RecordMember(member) => PlacementCommand::RecordMember(decode_member(member)?),
+        Command::RecordShard(shard) => PlacementCommand::RecordShard(decode_recorded_shard(shard)?),
         Command::TakeIds(0) => return Err(Error::invalid("take_ids", "must be at least 1")),
         Command::TakeIds(count) => {
             at_most("take_ids", "ids", count as usize, IDS_AT_ONCE_MAX)?;
             PlacementCommand::AllocateIds { count }
         }
-        Command::AddMember(joining_node) => PlacementCommand::AddMember(joining_node_of(joining_node)?),
-        Command::Logged(logged) => logged_of(&logged)?,
+        Command::AddMember(joining_node) => PlacementCommand::AddMember(decode_joining_node(joining_node)?),
+        Command::Logged(logged) => decode_logged_command(&logged)?,
     })
 }
 
@@ -156,13 +156,13 @@ pub fn report_out(report: Report) -> v1::ReportRequest {
 }
 
 pub fn report_of(request: v1::ReportRequest) -> Result<Report> {
-    let led = request.led.into_iter().map(shard_report_of);
+    let led = request.led.into_iter().map(decode_shard_report);
     Ok(Report {
-        changed: shards_of(request.changed)?,
+        changed: decode_shards(request.changed)?,
         since: request.since,
-        node: node_report_of(required("node", request.node)?)?,
+        node: decode_node_report(required("node", request.node)?)?,
         led: led.collect::<Result<_>>()?,
-        usage: request.usage.map(node_usage_of),
+        usage: request.usage.map(decode_node_usage),
         counted_bytes: request.counted_bytes.iter().map(|it| (ShardId(it.shard), it.bytes)).collect(),
     })
 }
@@ -194,7 +194,7 @@ fn node_usage_out(usage: Usage) -> v1::NodeUsage {
     }
 }
 
-fn node_usage_of(usage: v1::NodeUsage) -> Usage {
+fn decode_node_usage(usage: v1::NodeUsage) -> Usage {
     let processors = usage.processors.map(|it| ProcessorUse {
         allowed_millicores: it.allowed_millicores,
         available_millicores: it.available_millicores,
@@ -263,15 +263,15 @@ pub fn report_reply_out(orders: ReportReply) -> v1::ReportResponse {
 }
 
 pub fn report_reply_of(response: v1::ReportResponse) -> Result<ReportReply> {
-    let keyspaces = response.keyspaces.into_iter().map(definition_of);
+    let keyspaces = response.keyspaces.into_iter().map(decode_definition);
     let changes = Changes {
         upto: response.upto,
         more: response.more,
-        members: members_of(response.members)?,
-        shards: shards_of(response.shards)?,
+        members: decode_members(response.members)?,
+        shards: decode_shards(response.shards)?,
         keyspaces: keyspaces.collect::<Result<_>>()?,
     };
-    let steps = response.steps.into_iter().map(step_of);
+    let steps = response.steps.into_iter().map(decode_step);
     let full = response
         .full_keyspaces
         .into_iter()
@@ -287,7 +287,7 @@ pub fn report_reply_of(response: v1::ReportResponse) -> Result<ReportReply> {
         steps: steps.collect::<Result<_>>()?,
         hosts: response.hosts.into_iter().map(NodeId).collect(),
         snapshot_bytes_per_second: response.snapshot_bytes_per_second,
-        access: response.access.map(stored_of),
+        access: response.access.map(decode_stored_access),
         feature_level: response.feature_level,
         is_standby: response.is_standby,
         read_only_nodes: response.read_only_nodes.into_iter().map(NodeId).collect(),
@@ -318,14 +318,14 @@ fn step_out(step: ShardStep) -> v1::ShardStep {
     }
 }
 
-fn step_of(step: v1::ShardStep) -> Result<ShardStep> {
+fn decode_step(step: v1::ShardStep) -> Result<ShardStep> {
     use v1::shard_step::Step as Sent;
     let shard = ShardId(step.shard);
     let epoch = Epoch { conf: step.conf_epoch, bounds: step.bounds_epoch };
     let step = match required("step", step.step)? {
         Sent::AddReplica(node) => Step::AddReplica(NodeId(node)),
         Sent::AddReadReplica(node) => Step::AddReadReplica(NodeId(node)),
-        Sent::RemoveReplica(replica) => Step::RemoveReplica(replica_of(replica)),
+        Sent::RemoveReplica(replica) => Step::RemoveReplica(decode_replica(replica)),
         Sent::TransferLeader(node) => Step::TransferLeader(NodeId(node)),
         Sent::Split(key) if key.is_empty() => Step::Split(SplitPoint::Middle),
         Sent::Split(key) => {
@@ -351,7 +351,7 @@ pub fn join_out(join: JoinRequest) -> v1::JoinRequest {
 pub fn join_of(request: v1::JoinRequest) -> Result<JoinRequest> {
     Ok(JoinRequest {
         token: request.token,
-        joining_node: joining_node_of(required("newcomer", request.newcomer)?)?,
+        joining_node: decode_joining_node(required("newcomer", request.newcomer)?)?,
         feature_level: request.feature_level,
     })
 }
@@ -371,13 +371,13 @@ pub fn joined_of(response: v1::JoinResponse) -> Result<JoinResponse> {
         node: NodeId(response.node),
         cluster: ClusterId(sixteen("cluster_id", &response.cluster_id)?),
         initial_nodes: initial_nodes.collect::<Result<_>>()?,
-        members: members_of(response.members)?,
+        members: decode_members(response.members)?,
     })
 }
 
 pub fn locate_of(request: v1::LocateRequest) -> Result<ForCluster<Key>> {
     check_bound("key", &request.key)?;
-    Ok((request.key, cluster_of(&request.cluster_id)?))
+    Ok((request.key, decode_cluster_id(&request.cluster_id)?))
 }
 
 pub fn locate_out(key: Key, cluster: Option<ClusterId>) -> v1::LocateRequest {
@@ -389,11 +389,11 @@ pub fn located_out(route: ShardRoute) -> v1::LocateResponse {
 }
 
 pub fn located_of(response: v1::LocateResponse) -> Result<ShardRoute> {
-    route_of(required("route", response.route)?)
+    decode_route(required("route", response.route)?)
 }
 
 pub fn watch_of(request: &v1::WatchRoutesRequest) -> Result<Option<ClusterId>> {
-    cluster_of(&request.cluster_id)
+    decode_cluster_id(&request.cluster_id)
 }
 
 pub fn watch_out(cluster: Option<ClusterId>) -> v1::WatchRoutesRequest {
@@ -405,14 +405,14 @@ pub fn routes_out(routes: Vec<ShardRoute>) -> v1::WatchRoutesResponse {
 }
 
 pub fn routes_of(response: v1::WatchRoutesResponse) -> Result<Vec<ShardRoute>> {
-    response.routes.into_iter().map(route_of).collect()
+    response.routes.into_iter().map(decode_route).collect()
 }
 
 fn route_out(route: ShardRoute) -> v1::ShardRoute {
     v1::ShardRoute { shard: Some(shard_out(route.shard)), leader: route.leader.map(|node| node.0) }
 }
 
-fn route_of(route: v1::ShardRoute) -> Result<ShardRoute> {
+fn decode_route(route: v1::ShardRoute) -> Result<ShardRoute> {
     Ok(ShardRoute {
         shard: shard_of(required("route.shard", route.shard)?)?,
         leader: route.leader.map(NodeId),
@@ -428,7 +428,7 @@ fn joining_node_out(joining_node: JoiningNode) -> v1::Newcomer {
     }
 }
 
-fn joining_node_of(joining_node: v1::Newcomer) -> Result<JoiningNode> {
+fn decode_joining_node(joining_node: v1::Newcomer) -> Result<JoiningNode> {
     Ok(JoiningNode {
         incarnation: Incarnation(sixteen("newcomer.incarnation", &joining_node.incarnation)?),
         name: joining_node.name,
@@ -437,16 +437,16 @@ fn joining_node_of(joining_node: v1::Newcomer) -> Result<JoiningNode> {
     })
 }
 
-fn members_of(members: Vec<v1::Member>) -> Result<Vec<Member>> {
-    members.into_iter().map(member_of).collect()
+fn decode_members(members: Vec<v1::Member>) -> Result<Vec<Member>> {
+    members.into_iter().map(decode_member).collect()
 }
 
-fn shards_of(shards: Vec<v1::ShardDescriptor>) -> Result<Vec<ShardDescriptor>> {
-    shards.into_iter().map(recorded_of).collect()
+fn decode_shards(shards: Vec<v1::ShardDescriptor>) -> Result<Vec<ShardDescriptor>> {
+    shards.into_iter().map(decode_recorded_shard).collect()
 }
 
 /// Placement's own group is never recorded.
-fn recorded_of(shard: v1::ShardDescriptor) -> Result<ShardDescriptor> {
+fn decode_recorded_shard(shard: v1::ShardDescriptor) -> Result<ShardDescriptor> {
     match shard.id {
         0 => Err(Error::invalid("shard.id", "must be at least 1")),
         _ => shard_of(shard),

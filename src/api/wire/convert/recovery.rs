@@ -10,7 +10,7 @@ use quorate_base::types::{ClusterId, NodeId, ShardId, Timestamp};
 
 use crate::error::{Error, Result};
 use crate::wire::convert::kv::ForCluster;
-use crate::wire::convert::{at_most, cluster_bytes, cluster_of, range_of, range_out, required};
+use crate::wire::convert::{at_most, cluster_bytes, decode_cluster_id, decode_range, range_out, required};
 use crate::wire::proto::v1;
 use crate::wire::request::{NodeSurvey, Recover, RecoveryStep, ReplicaChange};
 
@@ -34,7 +34,10 @@ pub fn request_of(request: v1::RecoverRequest) -> Result<ForCluster<Recover>> {
     at_most("lost", "nodes", lost.len(), LOST_MAX)?;
     let plan = (!plan.is_empty()).then_some(plan);
     let request = RecoveryRequest { lost, plan, accept_loss };
-    Ok((Recover { request, running: running.into_iter().map(NodeId).collect() }, cluster_of(&cluster_id)?))
+    Ok((
+        Recover { request, running: running.into_iter().map(NodeId).collect() },
+        decode_cluster_id(&cluster_id)?,
+    ))
 }
 
 pub fn report_out(report: RecoveryReport) -> v1::RecoverResponse {
@@ -59,13 +62,13 @@ pub fn report_of(response: v1::RecoverResponse) -> Result<RecoveryReport> {
     let shards = response.shards.into_iter().map(|shard| {
         Ok(RecoveredShard {
             shard: ShardId(shard.shard),
-            range: range_of("range", required("range", shard.range)?)?,
+            range: decode_range("range", required("range", shard.range)?)?,
             node: shard.node,
             complete_up_to: Timestamp(shard.complete_up_to),
             last_contact: (shard.last_contact != 0).then_some(Timestamp(shard.last_contact)),
         })
     });
-    let lost_ranges = response.lost_ranges.into_iter().map(|range| range_of("lost_ranges", range));
+    let lost_ranges = response.lost_ranges.into_iter().map(|range| decode_range("lost_ranges", range));
     Ok(RecoveryReport {
         plan: response.plan,
         placement: (!response.placement.is_empty()).then_some(response.placement),

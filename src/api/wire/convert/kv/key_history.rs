@@ -8,13 +8,13 @@ use quorate_base::types::{ClusterId, Timestamp};
 use crate::error::Result;
 use crate::wire::convert::kv::requests::ForCluster;
 use crate::wire::convert::kv::watch::{decode_version, encode_version};
-use crate::wire::convert::{Size, cluster_bytes, cluster_of};
+use crate::wire::convert::{Size, cluster_bytes, decode_cluster_id};
 use crate::wire::proto::v1;
 
 pub fn decode_key_history(request: v1::KeyHistoryRequest) -> Result<ForCluster<KeyHistory>> {
     let key = Size::default().key("key", request.key)?;
     let wanted = KeyHistory { key, below: unless_zero(request.below), limit: NonZeroU32::new(request.limit) };
-    Ok((wanted, cluster_of(&request.cluster_id)?))
+    Ok((wanted, decode_cluster_id(&request.cluster_id)?))
 }
 
 pub fn encode_key_history(wanted: KeyHistory, cluster: Option<ClusterId>) -> v1::KeyHistoryRequest {

@@ -14,8 +14,8 @@ use quorate_base::types::{ClusterId, Key, KeyRange, RequestId, Timestamp, Ttl};
 
 use crate::error::{Error, Result};
 use crate::wire::convert::{
-    KEYS_MAX, Size, at_most, check_bound, cluster_bytes, cluster_of, range_of, range_out, required, sixteen,
-    sixteen_bytes,
+    KEYS_MAX, Size, at_most, check_bound, cluster_bytes, decode_cluster_id, decode_range, range_out,
+    required, sixteen, sixteen_bytes,
 };
 use crate::wire::proto::v1;
 use crate::wire::request::{BatchGet, ConsistentSnapshot, Get, Scan};
@@ -37,14 +37,14 @@ pub fn decode_resume(resume: &Key) -> Result<Option<Key>> {
 }
 
 pub fn decode_get(request: v1::GetRequest) -> Result<ForCluster<Get>> {
-    let cluster = cluster_of(&request.cluster_id)?;
+    let cluster = decode_cluster_id(&request.cluster_id)?;
     let key = Size::default().key("key", request.key)?;
     let read = decode_read_kind(request.read, request.freshness)?;
     Ok((Get { key, read }, cluster))
 }
 
 pub fn decode_batch_get(request: v1::BatchGetRequest) -> Result<ForCluster<BatchGet>> {
-    let cluster = cluster_of(&request.cluster_id)?;
+    let cluster = decode_cluster_id(&request.cluster_id)?;
     if request.keys.is_empty() {
         return Err(Error::invalid("keys", "at least one key is needed"));
     }
@@ -58,7 +58,7 @@ pub fn decode_batch_get(request: v1::BatchGetRequest) -> Result<ForCluster<Batch
 }
 
 pub fn decode_put(request: v1::PutRequest, id: RequestId) -> Result<ForCluster<Write>> {
-    let cluster = cluster_of(&request.cluster_id)?;
+    let cluster = decode_cluster_id(&request.cluster_id)?;
     let mut size = Size::default();
     let key = size.key("key", request.key)?;
     let value = size.value("value", &key, request.value)?;
@@ -66,15 +66,15 @@ pub fn decode_put(request: v1::PutRequest, id: RequestId) -> Result<ForCluster<W
 }
 
 pub fn decode_delete(request: v1::DeleteRequest, id: RequestId) -> Result<ForCluster<Write>> {
-    let cluster = cluster_of(&request.cluster_id)?;
+    let cluster = decode_cluster_id(&request.cluster_id)?;
     let key = Size::default().key("key", request.key)?;
     Ok((unconditional_write(id, Mutation::Delete { key }), cluster))
 }
 
 pub fn decode_delete_range(request: v1::DeleteRangeRequest, id: RequestId) -> Result<ForCluster<Write>> {
-    let cluster = cluster_of(&request.cluster_id)?;
+    let cluster = decode_cluster_id(&request.cluster_id)?;
 
-    let mut range = range_of("range", required("range", request.range)?)?;
+    let mut range = decode_range("range", required("range", request.range)?)?;
     if let Some(resume) = decode_resume(&request.resume_key)?
         && request.keyspace.is_empty()
     {
@@ -95,7 +95,7 @@ pub fn decode_delete_range(request: v1::DeleteRangeRequest, id: RequestId) -> Re
 }
 
 pub fn decode_write(request: v1::WriteRequest, id: RequestId) -> Result<ForCluster<Write>> {
-    let cluster = cluster_of(&request.cluster_id)?;
+    let cluster = decode_cluster_id(&request.cluster_id)?;
     if request.operations.is_empty() {
         return Err(Error::invalid("operations", "at least one operation is needed"));
     }
@@ -135,14 +135,14 @@ pub struct WholeScan {
 
 /// A limit of 0 means no limit.
 pub fn decode_scan(request: v1::ScanRequest) -> Result<ForCluster<WholeScan>> {
-    let cluster = cluster_of(&request.cluster_id)?;
+    let cluster = decode_cluster_id(&request.cluster_id)?;
 
     check_bound("prefix", &request.prefix)?;
     let range = match request.range {
         Some(_) if !request.prefix.is_empty() => {
             return Err(Error::invalid("prefix", "cannot be combined with range"));
         }
-        Some(range) => range_of("range", range)?,
+        Some(range) => decode_range("range", range)?,
         None => KeyRange::of_prefix(&request.prefix),
     };
 
@@ -217,7 +217,7 @@ fn decode_condition(v1::Condition { key, must }: v1::Condition, size: &mut Size)
             ));
         }
         Must::NoOtherKeys(range) => {
-            let requirement = Requirement::NoOtherKeys(range_of("conditions.no_other_keys", range)?);
+            let requirement = Requirement::NoOtherKeys(decode_range("conditions.no_other_keys", range)?);
             size.add(requirement.bytes())?;
             return Ok(requirement);
         }

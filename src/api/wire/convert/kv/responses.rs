@@ -7,7 +7,7 @@ use quorate_base::types::{ReplicaId, RequestId, ShardId, Timestamp, Ttl};
 
 use crate::error::{Error, Result};
 use crate::wire::convert::kv::requests::{decode_resume, decode_snapshot, encode_snapshot};
-use crate::wire::convert::{range_of, range_out, required, sixteen_bytes};
+use crate::wire::convert::{decode_range, range_out, required, sixteen_bytes};
 use crate::wire::proto::v1;
 use crate::wire::request::{Page, Unordered};
 
@@ -169,7 +169,7 @@ pub fn decode_scan_page(response: v1::ScanResponse) -> Result<Page> {
         versioned: Versioned { value: item.value, version: Timestamp(item.version) },
     });
 
-    let rest = response.resume.map(|range| range_of("resume", range));
+    let rest = response.resume.map(|range| decode_range("resume", range));
     let resume = decode_resume(&response.resume_key)?;
     let snapshot =
         decode_snapshot(("resume_as_of", response.resume_as_of), ("resume_border", response.resume_border))?;

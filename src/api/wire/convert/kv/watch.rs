@@ -9,7 +9,9 @@ use quorate_base::types::{ClusterId, KeyRange, Timestamp, Ttl};
 
 use crate::error::{Error, Result};
 use crate::wire::convert::kv::requests::ForCluster;
-use crate::wire::convert::{KEYS_MAX, at_most, check_bound, cluster_bytes, cluster_of, range_of, range_out};
+use crate::wire::convert::{
+    KEYS_MAX, at_most, check_bound, cluster_bytes, decode_cluster_id, decode_range, range_out,
+};
 use crate::wire::proto::v1;
 
 /// Longest time that a node may wait for a version.
@@ -44,13 +46,13 @@ pub fn decode_watch_shard(request: v1::FollowRequest) -> Result<ForCluster<Watch
         return Err(Error::invalid("wait_ms", format!("must be at most {}", WAIT_MAX.as_millis())));
     }
     let follow = WatchShard {
-        range: range_of("range", request.range.unwrap_or_default())?,
-        part: range_of("part", request.part.unwrap_or_default())?,
+        range: decode_range("range", request.range.unwrap_or_default())?,
+        part: decode_range("part", request.part.unwrap_or_default())?,
         after: request.after.map(Timestamp),
         wait,
         age_max: decode_age("age_max_ms", request.age_max_ms)?,
     };
-    Ok((follow, cluster_of(&request.cluster_id)?))
+    Ok((follow, decode_cluster_id(&request.cluster_id)?))
 }
 
 fn decode_age(field: &str, milliseconds: u32) -> Result<Duration> {
@@ -97,7 +99,7 @@ pub fn decode_watch_shard_response(response: v1::FollowResponse) -> Result<Watch
 
 pub fn decode_watch(request: v1::WatchRequest) -> Result<ForCluster<Watch>> {
     at_most("ranges", "ranges and prefixes", request.ranges.len() + request.prefixes.len(), KEYS_MAX)?;
-    let ranges = request.ranges.into_iter().map(|range| range_of("ranges", range));
+    let ranges = request.ranges.into_iter().map(|range| decode_range("ranges", range));
     let mut ranges = ranges.collect::<Result<Vec<_>>>()?;
     for prefix in &request.prefixes {
         check_bound("prefixes", prefix)?;
@@ -116,5 +118,5 @@ pub fn decode_watch(request: v1::WatchRequest) -> Result<ForCluster<Watch>> {
         (true, _) => return Err(Error::invalid("after", "cannot be combined with current")),
     };
     let watch = Watch { ranges, start, progress: decode_age("progress_ms", request.progress_ms)? };
-    Ok((watch, cluster_of(&request.cluster_id)?))
+    Ok((watch, decode_cluster_id(&request.cluster_id)?))
 }

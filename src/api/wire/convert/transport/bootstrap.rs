@@ -27,7 +27,7 @@ pub fn form_of(request: v1::FormRequest) -> Result<FormRequest> {
         list: ClusterId(sixteen("list", &request.list)?),
         from: initial_node_of(required("from", request.from)?)?,
         confirmed: optional_sixteen("confirmed", &request.confirmed)?.map(ClusterId),
-        introduction: request.introduction.map(introduction_of).transpose()?.map(Box::new),
+        introduction: request.introduction.map(decode_introduction).transpose()?.map(Box::new),
     })
 }
 
@@ -41,10 +41,10 @@ fn introduction_out(introduction: Introduction) -> v1::Introduction {
     }
 }
 
-fn introduction_of(introduction: v1::Introduction) -> Result<Introduction> {
+fn decode_introduction(introduction: v1::Introduction) -> Result<Introduction> {
     Ok(Introduction {
         cluster: ClusterId(sixteen("cluster_id", &introduction.cluster_id)?),
-        member: cluster::member_of(required("member", introduction.member)?)?,
+        member: cluster::decode_member(required("member", introduction.member)?)?,
         starts: introduction.starts.into_iter().map(StartId).collect(),
         dry_run: introduction.only_asked,
         addresses_hash: introduction.addresses_hash,
@@ -66,17 +66,17 @@ fn welcome_out(welcome: Welcome) -> v1::Welcome {
     }
 }
 
-fn welcome_of(welcome: v1::Welcome) -> Result<Welcome> {
+fn decode_welcome(welcome: v1::Welcome) -> Result<Welcome> {
     let objection = welcome.objection.map(|objection| {
-        let member = cluster::member_of(required("objection.member", objection.member)?)?;
+        let member = cluster::decode_member(required("objection.member", objection.member)?)?;
         Ok(match objection.outdated {
             true => Objection::Outdated(member),
             false => Objection::Runs(member),
         })
     });
-    let members = welcome.members.into_iter().map(cluster::member_of);
+    let members = welcome.members.into_iter().map(cluster::decode_member);
     Ok(Welcome {
-        from: introduction_of(required("welcome.from", welcome.from)?)?,
+        from: decode_introduction(required("welcome.from", welcome.from)?)?,
         objection: objection.transpose()?,
         members: members.collect::<Result<_>>()?,
     })
@@ -106,7 +106,7 @@ pub fn formed_of(response: v1::FormResponse) -> Result<FormResponse> {
             token: formed.token,
             cluster: ClusterId(sixteen("cluster_id", &formed.cluster_id)?),
             initial_nodes: formed.founders.into_iter().map(initial_node_of).collect::<Result<_>>()?,
-            welcome: formed.welcome.map(welcome_of).transpose()?.map(Box::new),
+            welcome: formed.welcome.map(decode_welcome).transpose()?.map(Box::new),
         }),
     }
 }

@@ -76,7 +76,7 @@ pub fn append_out(append: AppendRequest) -> v1::Entries {
 /// Rejects entries with a gap, because a log must not have one.
 pub fn append_of(append: v1::Entries) -> Result<AppendRequest> {
     let previous = append.previous.map(position_of);
-    let entries = append.entries.into_iter().map(entry_of);
+    let entries = append.entries.into_iter().map(decode_entry);
     let entries: Vec<LogEntry> = entries.collect::<Result<_>>()?;
     check_no_gap(previous, &entries)?;
 
@@ -109,7 +109,7 @@ fn entry_out(entry: LogEntry) -> v1::Entry {
     v1::Entry { position: Some(position_out(entry.position)), kind: kind.into(), payload }
 }
 
-fn entry_of(entry: v1::Entry) -> Result<LogEntry> {
+fn decode_entry(entry: v1::Entry) -> Result<LogEntry> {
     let position = position_of(required("entries.position", entry.position)?);
     let payload = match v1::PayloadKind::try_from(entry.kind) {
         Ok(v1::PayloadKind::Blank) => Payload::Blank,

@@ -5,7 +5,7 @@ use quorate_base::types::{ReplicaId, ShardId, Timestamp};
 
 use crate::error::{Error, Result};
 use crate::wire::convert::transport::raft::{position_of, position_out};
-use crate::wire::convert::{cluster, range_of, range_out, required};
+use crate::wire::convert::{cluster, decode_range, range_out, required};
 use crate::wire::proto::v1;
 use crate::wire::request::{
     Check, CheckResult, CreateReplica, Creation, HashedRange, MembershipStatus, ReplicaName,
@@ -110,7 +110,7 @@ pub fn check_of(request: v1::CheckReplicaRequest) -> Result<(ReplicaName, Check)
     let check = match required("check", request.check)? {
         parts::Check::Chains(_) => Check::RollingHashes,
         parts::Check::Portion(hashed) => Check::RangeHash(HashedRange {
-            range: range_of("portion.range", required("portion.range", hashed.range)?)?,
+            range: decode_range("portion.range", required("portion.range", hashed.range)?)?,
             as_of: Timestamp(hashed.as_of),
             floor: Timestamp(hashed.floor),
         }),
