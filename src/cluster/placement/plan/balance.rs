@@ -4,9 +4,12 @@
 //! shard. The leaders of idle shards are balanced by their number. Replicas move for load only from a busy node
 //! (`overload.rs`), and no move for bytes undoes that.
 //!
+//! The *level* of a node is the value that should be equal on all nodes. `here` is the source of a move, and `there`
+//! is its target.
+//!
 //! **Balancing terminates and does not undo its own moves.** A move must bring two nodes closer together by
-//! more than what it moves plus a share of the mean. The move with the greatest improvement comes first, among
-//! those of the highest nodes.
+//! more than what it moves plus a share of the mean. Among the moves from the nodes with the highest levels, the
+//! one with the greatest improvement comes first.
 //! A replica could still be moved twice, since each move changes which one is best. So replicas and leaders
 //! stay where they are for some time after a move. Short peaks of load move nothing.
 
@@ -71,14 +74,16 @@ struct Candidate<'a> {
     shard: &'a ShardView,
     from: Replica,
     to: NodeId,
-    /// Reduction of the sum of squares.
+    /// Estimates how much the move reduces the weighted sum of the squared levels.
     improvement: f64,
 }
 
 impl Candidate<'_> {
-    /// The first of equal ones wins, so that plans are deterministic.
+    /// The lowest shard and replica id wins a tie, so that plans are deterministic.
     fn is_better(&self, other: Option<&Candidate<'_>>) -> bool {
-        let rank = |it: &Candidate<'_>| (it.improvement, Reverse((it.shard.descriptor.id, it.from.id)));
+        let rank = |candidate: &Candidate<'_>| {
+            (candidate.improvement, Reverse((candidate.shard.descriptor.id, candidate.from.id)))
+        };
         other.is_none_or(|other| rank(self) > rank(other))
     }
 }
@@ -97,65 +102,88 @@ struct Balancing {
 
 /// Balances the load of the leaders.
 pub(super) fn even_load(draft: &mut Draft<'_>) {
-    even(draft, Goal::EvenLoad, Movable::Leadership);
-    even(draft, Goal::EvenLoad, Movable::IdleLeadership);
+    balance(draft, Goal::EvenLoad, Movable::Leadership);
+    balance(draft, Goal::EvenLoad, Movable::IdleLeadership);
 }
 
 /// Balances the stored bytes.
 pub(super) fn even_bytes(draft: &mut Draft<'_>) {
-    even(draft, Goal::EvenBytes, Movable::Replica);
+    balance(draft, Goal::EvenBytes, Movable::Replica);
 }
 
-fn even(draft: &mut Draft<'_>, goal: Goal, kind: Movable) {
-    let margin = margin(draft, kind);
-    // Shards that will be merged move to their neighbour or wait for it.
-    let staying = match kind {
-        Movable::Leadership | Movable::IdleLeadership => BTreeSet::new(),
-        Movable::Replica => shards_in_pairs(draft),
-    };
-    let shards = draft.view.shards.values();
-    let shards =
-        shards.filter(|shard| kind.weight(draft, shard) > 0 && !staying.contains(&shard.descriptor.id));
-    let shards: Vec<&ShardView> =
-        shards.filter(|shard| draft.is_led(shard) && !draft.is_occupied(shard)).collect();
+fn balance(draft: &mut Draft<'_>, goal: Goal, kind: Movable) {
+    let balancing = Balancing { goal, kind, margin: margin(draft, kind) };
+    let shards = movable_shards(draft, kind);
+    let offers = offers_by_node(draft, kind, &shards);
 
-    let mut offers: BTreeMap<NodeId, Offers<'_>> = BTreeMap::new();
-    for shard in &shards {
-        movable(draft, kind, shard).for_each(|from| offers.entry(from.node).or_default().push((shard, from)));
-    }
-    for offers in offers.values_mut() {
-        offers.sort_by_cached_key(|(shard, _)| Reverse(kind.weight(draft, shard)));
-    }
-    let balancing = Balancing { goal, kind, margin };
+    // A move changes two levels, so a node that had no move may have one now.
     while balancing.plan_moves(draft, &offers) {}
 
-    if let Some(shard) = shards.into_iter().find(|shard| draft.explains(shard) && !draft.is_occupied(shard)) {
-        let finding = finding(draft, goal, kind, margin, shard);
+    let explained = shards.into_iter().find(|shard| draft.explains(shard) && !draft.is_occupied(shard));
+    if let Some(shard) = explained {
+        let finding = why_not_moved(draft, balancing, shard);
         draft.note(shard, goal, finding);
     }
 }
 
+/// The shards that count for this kind of balance and can get an operator.
+fn movable_shards<'a>(draft: &Draft<'a>, kind: Movable) -> Vec<&'a ShardView> {
+    // Shards that will be merged move to their neighbour or wait for it.
+    let merging = match kind {
+        Movable::Leadership | Movable::IdleLeadership => BTreeSet::new(),
+        Movable::Replica => shards_in_pairs(draft),
+    };
+
+    draft
+        .view
+        .shards
+        .values()
+        .filter(|shard| kind.weight(draft, shard) > 0 && !merging.contains(&shard.descriptor.id))
+        .filter(|shard| draft.is_led(shard) && !draft.is_occupied(shard))
+        .collect()
+}
+
+fn offers_by_node<'a>(
+    draft: &Draft<'_>,
+    kind: Movable,
+    shards: &[&'a ShardView],
+) -> BTreeMap<NodeId, Offers<'a>> {
+    let mut by_node: BTreeMap<NodeId, Offers<'a>> = BTreeMap::new();
+    for &shard in shards {
+        for voter in movable_voters(draft, kind, shard) {
+            by_node.entry(voter.node).or_default().push((shard, voter));
+        }
+    }
+
+    for offers in by_node.values_mut() {
+        offers.sort_by_cached_key(|(shard, _)| Reverse(kind.weight(draft, shard)));
+    }
+    by_node
+}
+
 /// The voters that may give their leadership away, or that may be moved.
-fn movable<'a>(
+fn movable_voters<'a>(
     draft: &Draft<'_>,
     kind: Movable,
     shard: &'a ShardView,
 ) -> impl Iterator<Item = Replica> + use<'a> {
-    let is_only = shard.voters().count() == 1;
+    let has_one_voter = shard.voters().count() == 1;
     let has_surplus = has_surplus(draft, shard);
     shard.voters().filter(move |voter| match kind {
         Movable::Leadership | Movable::IdleLeadership => shard.leader == Some(voter.id),
-        Movable::Replica => !has_surplus && (is_only || shard.leader != Some(voter.id)),
+        Movable::Replica => !has_surplus && (has_one_voter || shard.leader != Some(voter.id)),
     })
 }
 
 impl Balancing {
-    /// Plans moves until each node was once found without any. Returns whether it has planned one, which can allow others.
+    /// Plans the best move until none is left. A source without a move is not examined again in this call. Returns
+    /// whether any move was planned.
     fn plan_moves<'a>(self, draft: &mut Draft<'a>, offers: &BTreeMap<NodeId, Offers<'a>>) -> bool {
         let mut sources: BTreeMap<NodeId, &Offers<'a>> =
-            offers.iter().map(|(node, its)| (*node, its)).collect();
+            offers.iter().map(|(node, offers)| (*node, offers)).collect();
+
         let mut has_planned = false;
-        while let Some(best) = self.best(draft, &mut sources) {
+        while let Some(best) = self.best_move(draft, &mut sources) {
             let proposal = proposal(draft, self.kind, &best);
             draft.decide(best.shard, self.goal, Ok(Some(proposal)));
             has_planned = true;
@@ -163,27 +191,28 @@ impl Balancing {
         has_planned
     }
 
-    /// The best move of the highest sources that have any. Removes those that have none.
-    fn best<'a>(
+    /// The best move from the sources with the highest levels. Removes each examined source that has no move.
+    fn best_move<'a>(
         self,
         draft: &Draft<'a>,
         sources: &mut BTreeMap<NodeId, &Offers<'a>>,
     ) -> Option<Candidate<'a>> {
         let level = |forecast: &Forecast<'_>| self.kind.level(forecast);
-        let mut targets: Vec<_> = draft.forecasts.values().filter(|it| self.may_receive(draft, it)).collect();
+        let mut targets: Vec<_> =
+            draft.forecasts.values().filter(|there| self.may_receive(draft, there)).collect();
         targets.sort_by(|one, other| level(one).total_cmp(&level(other)));
-        let least = level(targets.first()?);
+        let lowest_level = level(targets.first()?);
 
-        let mut high: Vec<_> = sources.keys().filter_map(|node| draft.forecasts.get(node)).collect();
-        high.retain(|here| here.may_give() && level(here) > least + self.margin);
-        high.sort_by(|one, other| level(other).total_cmp(&level(one)));
+        let mut high_sources: Vec<_> = sources.keys().filter_map(|node| draft.forecasts.get(node)).collect();
+        high_sources.retain(|here| here.may_give() && level(here) > lowest_level + self.margin);
+        high_sources.sort_by(|one, other| level(other).total_cmp(&level(one)));
 
         let mut best = None;
         let mut compared = 0;
-        for here in high {
+        for here in high_sources {
             let offers = sources[&here.node.id];
-            let lower = &targets[..targets.partition_point(|there| level(here) > level(there) + self.margin)];
-            let Some(candidate) = self.best_of(draft, here, offers, lower) else {
+            let lower_count = targets.partition_point(|there| level(here) > level(there) + self.margin);
+            let Some(candidate) = self.best_move_from(draft, here, offers, &targets[..lower_count]) else {
                 sources.remove(&here.node.id);
                 continue;
             };
@@ -200,17 +229,20 @@ impl Balancing {
     }
 
     fn may_receive(self, draft: &Draft<'_>, there: &Forecast<'_>) -> bool {
-        there.is_fit()
-            && match self.kind {
-                Movable::Leadership | Movable::IdleLeadership => true,
-                Movable::Replica => {
-                    draft.may_move() && draft.check_arrivals_at(there, ReplicaKind::Voter).is_ok()
-                }
+        if !there.is_fit() {
+            return false;
+        }
+
+        match self.kind {
+            Movable::Leadership | Movable::IdleLeadership => true,
+            Movable::Replica => {
+                draft.may_move() && draft.check_arrivals_at(there, ReplicaKind::Voter).is_ok()
             }
+        }
     }
 
-    /// The best move of one source. `targets` begins with the lowest node.
-    fn best_of<'a>(
+    /// The best move of one source. `targets` is sorted by level, the lowest first.
+    fn best_move_from<'a>(
         self,
         draft: &Draft<'a>,
         here: &Forecast<'_>,
@@ -219,8 +251,10 @@ impl Balancing {
     ) -> Option<Candidate<'a>> {
         let Balancing { goal, kind, margin } = self;
         let widest_gap = kind.level(here) - kind.level(targets.first()?);
+
         let mut best: Option<Candidate<'a>> = None;
         for &(shard, from) in offers.iter().filter(|(shard, _)| !draft.is_occupied(shard)) {
+            // No move improves by more than `weight * widest_gap`, and the later offers are no heavier.
             let to_beat = best.as_ref().map_or(0.0, |best| best.improvement);
             if kind.weight(draft, shard) as f64 * widest_gap < to_beat {
                 break;
@@ -236,18 +270,21 @@ impl Balancing {
             };
             match kind {
                 Movable::Leadership | Movable::IdleLeadership => {
-                    each(draft, kind, margin, shard, &mut consider)
+                    for_each_move(draft, kind, margin, shard, &mut consider)
                 }
-                Movable::Replica => promising(draft, shard, here, targets, to_beat)
-                    .for_each(|there| consider(try_move(draft, margin, shard, from, here, there))),
+                Movable::Replica => {
+                    for there in promising_targets(draft, shard, here, targets, to_beat) {
+                        consider(evaluate_move(draft, margin, shard, from, here, there));
+                    }
+                }
             }
         }
         best
     }
 }
 
-/// The targets that may get a replica from `here`, with more than a given improvement.
-fn promising<'t, 'f>(
+/// The targets that may get a replica from `here`, with an improvement above `to_beat`.
+fn promising_targets<'t, 'f>(
     draft: &Draft<'_>,
     shard: &ShardView,
     here: &Forecast<'_>,
@@ -255,57 +292,66 @@ fn promising<'t, 'f>(
     to_beat: f64,
 ) -> impl Iterator<Item = &'t Forecast<'f>> {
     let weight = draft.weight(shard);
-    let kept =
-        draft.crowding(shard, shard.voters().map(|voter| voter.node).filter(|node| *node != here.node.id));
-    let in_zone_max = kept.at(here.index);
+    let kept = shard.voters().map(|voter| voter.node).filter(|node| *node != here.node.id);
+    let crowding = draft.crowding(shard, kept);
+    let in_zone_max = crowding.at(here.index);
+
     targets.iter().copied().filter(move |there| {
-        kept.at(there.index) <= in_zone_max
+        crowding.at(there.index) <= in_zone_max
             && improvement(weight, here, there) > to_beat
             && exclusion(draft, shard, there).is_none()
     })
 }
 
 /// Why no move was planned for a shard: the finding for the move that came closest.
-fn finding(draft: &Draft<'_>, goal: Goal, kind: Movable, margin: f64, shard: &ShardView) -> Finding {
+fn why_not_moved(draft: &Draft<'_>, balancing: Balancing, shard: &ShardView) -> Finding {
+    let Balancing { goal, kind, margin } = balancing;
+
     let mut closest: Option<(u64, Hold)> = None;
-    each(draft, kind, margin, shard, &mut |candidate| {
+    for_each_move(draft, kind, margin, shard, &mut |candidate| {
         let admitted =
             candidate.and_then(|candidate| draft.check_limits(shard, goal, &action(kind, &candidate)));
         let Err(hold) = admitted else { return };
-        // If the difference is large enough, another reason prevents the move.
+
+        // A hold without a gap comes closest: the levels differ enough, and another reason prevents the move.
         let gap = hold.gap().unwrap_or(u64::MAX);
-        if closest.as_ref().is_none_or(|(most, _)| gap > *most) {
+        if closest.as_ref().is_none_or(|(widest_gap, _)| gap > *widest_gap) {
             closest = Some((gap, hold));
         }
     });
+
     closest.map_or(Finding::InOrder, |(_, hold)| Finding::Held(hold))
 }
 
-/// Calls `check` for each possible move of a shard.
-fn each<'a>(
+/// Calls `visit` with each move of a shard, or with the reason against the move.
+fn for_each_move<'a>(
     draft: &Draft<'a>,
     kind: Movable,
     margin: f64,
     shard: &'a ShardView,
-    check: &mut dyn FnMut(Result<Candidate<'a>, Hold>),
+    visit: &mut dyn FnMut(Result<Candidate<'a>, Hold>),
 ) {
     let Some((leading, _)) = leader(draft, shard) else {
         return;
     };
+
     match kind {
         Movable::Leadership | Movable::IdleLeadership => {
-            let others = shard.voters().filter(|voter| voter.id != leading.id);
-            let able = others.filter(|voter| can_lead(draft, shard, *voter));
-            able.for_each(|voter| check(try_transfer(draft, kind, margin, shard, leading, voter)));
+            for voter in shard.voters() {
+                if voter.id != leading.id && can_lead(draft, shard, voter) {
+                    visit(evaluate_transfer(draft, kind, margin, shard, leading, voter));
+                }
+            }
         }
         Movable::Replica => {
-            let forecasts = draft.forecasts.values();
-            let open = forecasts.filter(|forecast| exclusion(draft, shard, forecast).is_none());
-            let open: Vec<&Forecast<'a>> = open.collect();
-            for voter in movable(draft, kind, shard) {
-                if let Some(here) = draft.forecasts.get(&voter.node).filter(|forecast| forecast.may_give()) {
-                    let forecasts = open.iter();
-                    forecasts.for_each(|there| check(try_move(draft, margin, shard, voter, here, there)));
+            let targets: Vec<&Forecast<'a>> =
+                draft.forecasts.values().filter(|there| exclusion(draft, shard, there).is_none()).collect();
+            for voter in movable_voters(draft, kind, shard) {
+                let Some(here) = draft.forecasts.get(&voter.node).filter(|here| here.may_give()) else {
+                    continue;
+                };
+                for there in &targets {
+                    visit(evaluate_move(draft, margin, shard, voter, here, there));
                 }
             }
         }
@@ -313,7 +359,7 @@ fn each<'a>(
 }
 
 /// Evaluates a leadership transfer.
-fn try_transfer<'a>(
+fn evaluate_transfer<'a>(
     draft: &Draft<'a>,
     kind: Movable,
     margin: f64,
@@ -321,20 +367,22 @@ fn try_transfer<'a>(
     from: Replica,
     to: Replica,
 ) -> Result<Candidate<'a>, Hold> {
-    let (Some(here), Some(there)) = (draft.forecasts.get(&from.node), draft.forecasts.get(&to.node)) else {
-        return Err(Hold::NoSuccessor);
-    };
+    let here = draft.forecasts.get(&from.node).ok_or(Hold::NoSuccessor)?;
+    let there = draft.forecasts.get(&to.node).ok_or(Hold::NoSuccessor)?;
 
+    // The target must end more than the margin below the present level of the source.
     let weight = kind.weight(draft, shard) as f64;
     let gain = kind.level(here) - kind.level(there) - weight / there.size;
     if gain <= margin {
         return Err(balanced(kind, here, there, weight / there.size + margin));
     }
+
     // The leader of an idle shard would return as soon as the shard had some load.
     let tolerated = here.load() * draft.policy.balance_percent as f64 / 100.0;
     if there.load() > here.load() + tolerated {
         return Err(balanced(Movable::Leadership, here, there, 0.0));
     }
+
     if shard.measured_for.is_none() || !here.is_measured || !there.is_measured {
         return Err(Hold::UnknownLoad);
     }
@@ -346,11 +394,12 @@ fn try_transfer<'a>(
     if !keeps_preference(draft, shard, here, there) {
         return Err(Hold::NoSuccessor);
     }
+
     Ok(Candidate { shard, from, to: to.node, improvement: weight * gain })
 }
 
 /// Evaluates a move of a replica.
-fn try_move<'a>(
+fn evaluate_move<'a>(
     draft: &Draft<'a>,
     margin: f64,
     shard: &'a ShardView,
@@ -358,6 +407,7 @@ fn try_move<'a>(
     here: &Forecast<'_>,
     there: &Forecast<'_>,
 ) -> Result<Candidate<'a>, Hold> {
+    // The gap shrinks by the replica's shares of both disks. A gap below half of that sum would reverse and grow.
     let weight = draft.weight(shard);
     let needed = (here.share(weight) + there.share(weight)) / 2.0;
     let gap = here.share(here.bytes) - there.share(there.bytes);
@@ -372,6 +422,7 @@ fn try_move<'a>(
             needed: ((needed + margin) * there.node.capacity_bytes as f64) as u64,
         });
     }
+
     check_no_learner(shard)?;
     if shard.moved_recently(from.id, draft.policy) {
         return Err(Hold::RecentChange);
@@ -381,16 +432,17 @@ fn try_move<'a>(
         return Err(Hold::NoNode(vec![(to, Excluded::DiskFull)]));
     }
     check_load(draft, shard, from, here, there)?;
+
     Ok(Candidate { shard, from, to, improvement: improvement(weight, here, there) })
 }
 
-/// By how much the move of a replica reduces the sum of squares.
+/// Half of the amount by which the move of a replica reduces the sum of `bytes² / capacity` over all nodes.
 fn improvement(weight: u64, here: &Forecast<'_>, there: &Forecast<'_>) -> f64 {
     let gap = here.share(here.bytes) - there.share(there.bytes);
     weight as f64 * (gap - (here.share(weight) + there.share(weight)) / 2.0)
 }
 
-/// Bytes yield to load, unless the disk of the source is low.
+/// A move for bytes must not worsen the balance of load, unless the disk of the source is low.
 fn check_load(
     draft: &Draft<'_>,
     shard: &ShardView,
@@ -408,8 +460,10 @@ fn check_load(
     if !draft.scale.has_load() {
         return Ok(());
     }
-    if let Some(busy) =
-        Busy::of(there.node, policy).filter(|_| there.load() > here.load() && !here.node.is_busy(policy))
+
+    if let Some(busy) = Busy::of(there.node, policy)
+        && there.load() > here.load()
+        && !here.node.is_busy(policy)
     {
         return Err(Hold::BusyNode(busy));
     }
@@ -420,19 +474,24 @@ fn check_load(
         return Err(Hold::UnknownLoad);
     }
     let busy_leader = leader(draft, shard).and_then(|(_, forecast)| Busy::of(forecast.node, policy));
-    if let Some(busy) = busy_leader.filter(|_| is_heavy && !there.node.is_busy(policy)) {
+    if let Some(busy) = busy_leader
+        && is_heavy
+        && !there.node.is_busy(policy)
+    {
         return Err(Hold::BusyNode(busy));
     }
 
+    // Estimate the target's CPU use after the move as proportional to its operations.
     let operations = draft.operations(shard, from);
-    let percent = there.node.own_percent() * (there.operations + operations) / there.operations.max(1);
-    let matters = operations > 0 && (is_heavy || percent >= BUSY_PERCENT);
-    if matters && there.load_with(operations) > here.load() {
+    let cpu_percent = there.node.own_percent() * (there.operations + operations) / there.operations.max(1);
+    let load_matters = operations > 0 && (is_heavy || cpu_percent >= BUSY_PERCENT);
+    if load_matters && there.load_with(operations) > here.load() {
         return Err(balanced(Movable::Leadership, here, there, operations as f64 / there.size));
     }
     Ok(())
 }
 
+/// The hold for two nodes whose levels do not differ by more than `needed`.
 fn balanced(kind: Movable, here: &Forecast<'_>, there: &Forecast<'_>, needed: f64) -> Hold {
     Hold::Balanced {
         unit: kind.unit(),
@@ -445,7 +504,7 @@ fn balanced(kind: Movable, here: &Forecast<'_>, there: &Forecast<'_>, needed: f6
 }
 
 fn action(kind: Movable, candidate: &Candidate<'_>) -> Action {
-    let (from, to) = (candidate.from, candidate.to);
+    let Candidate { from, to, .. } = *candidate;
     match kind {
         Movable::Leadership | Movable::IdleLeadership => Action::Transfer { from: from.node, to },
         Movable::Replica => Action::Move { from, to },
@@ -453,8 +512,7 @@ fn action(kind: Movable, candidate: &Candidate<'_>) -> Action {
 }
 
 fn proposal(draft: &Draft<'_>, kind: Movable, candidate: &Candidate<'_>) -> Proposal {
-    let (from, to) = (candidate.from.node, candidate.to);
-    let has = |node: NodeId| {
+    let describe = |node: NodeId| {
         let forecast = &draft.forecasts[&node];
         match kind {
             Movable::Leadership | Movable::IdleLeadership => {
@@ -464,8 +522,10 @@ fn proposal(draft: &Draft<'_>, kind: Movable, candidate: &Candidate<'_>) -> Prop
         }
     };
 
+    let source = describe(candidate.from.node);
+    let target = describe(candidate.to);
     let moved = kind.unit().of(kind.weight(draft, candidate.shard));
-    let reason = format!("{}, {}; this shard counts as {moved}", has(from), has(to));
+    let reason = format!("{source}, {target}; this shard counts as {moved}");
     Proposal { action: action(kind, candidate), reason }
 }
 

@@ -43,7 +43,7 @@ pub(super) struct Forecast<'a> {
     pub(super) bytes: u64,
     /// The operations per second that its replicas count as.
     pub(super) operations: u64,
-    /// The same before the plan.
+    /// The value of `operations` before the plan.
     present_operations: u64,
     /// Shards that it leads.
     pub(super) leaders: u64,
@@ -59,7 +59,7 @@ pub(super) struct Forecast<'a> {
     arriving: usize,
     /// Read replicas that are being added on it, or have not received their data yet.
     filling: usize,
-    /// The bytes of both.
+    /// The bytes of the replicas in `arriving` and `filling`.
     pub(super) arriving_bytes: u64,
     /// Replicas that are being copied from its leaders.
     sending: usize,
@@ -67,7 +67,30 @@ pub(super) struct Forecast<'a> {
     transfers: usize,
 }
 
-impl Forecast<'_> {
+impl<'a> Forecast<'a> {
+    /// The forecast for a node before any replica is counted.
+    fn new(node: &'a NodeView, index: usize, policy: &Policy, scale: &Scale) -> Forecast<'a> {
+        Forecast {
+            node,
+            index,
+            fitness: node.fitness(ANY_SHARD, policy),
+            placement_fitness: node.fitness(ShardId::PLACEMENT, policy),
+            bytes: 0,
+            operations: 0,
+            present_operations: 0,
+            leaders: 0,
+            size: scale.size(node),
+            is_measured: true,
+            is_receiving: node.disk.is_rewriting,
+            heaviest: 0,
+            arriving: 0,
+            filling: 0,
+            arriving_bytes: 0,
+            sending: 0,
+            transfers: 0,
+        }
+    }
+
     /// Its operations per second, divided by its size.
     pub(super) fn load(&self) -> f64 {
         self.load_with(0)
@@ -98,10 +121,7 @@ impl Forecast<'_> {
 
     /// Whether the node may get a replica of the shard, or the leadership of one that it has.
     pub(super) fn fitness(&self, shard: &ShardView) -> Result<(), Unfit> {
-        match shard.is_placement() {
-            true => self.placement_fitness,
-            false => self.fitness,
-        }
+        if shard.is_placement() { self.placement_fitness } else { self.fitness }
     }
 
     /// Whether the node may hold and lead shards.
@@ -127,12 +147,14 @@ pub(super) struct Draft<'a> {
     pub(super) scale: Scale,
     /// See [`Draft::is_led`].
     unled: BTreeSet<ShardId>,
+    /// Voters that are being added. Like `splits` and `merges`, it counts operators in progress and planned ones.
     moves: usize,
     splits: usize,
     merges: usize,
     /// Shards that are being merged into their left neighbours, or will be.
     absorbed: BTreeSet<ShardId>,
     planned: BTreeMap<ShardId, Operator>,
+    /// The keys of `planned`, in the order of planning.
     order: Vec<ShardId>,
     /// Shards that wait for a limit or a node. No less urgent goal may act on them first.
     waiting: BTreeSet<ShardId>,
@@ -148,37 +170,24 @@ impl<'a> Draft<'a> {
         explained: Option<ShardId>,
     ) -> Draft<'a> {
         let scale = Scale::of(view, policy);
-        let forecast = |index, node: &'a NodeView| Forecast {
-            node,
-            index,
-            fitness: node.fitness(ANY_SHARD, policy),
-            placement_fitness: node.fitness(ShardId::PLACEMENT, policy),
-            bytes: 0,
-            operations: 0,
-            present_operations: 0,
-            leaders: 0,
-            size: scale.size(node),
-            is_measured: true,
-            is_receiving: node.disk.is_rewriting,
-            heaviest: 0,
-            arriving: 0,
-            filling: 0,
-            arriving_bytes: 0,
-            sending: 0,
-            transfers: 0,
-        };
-        let rules = view.groups().map(|shard| (shard.descriptor.id, view.rule(shard, policy)));
+        let forecasts = view
+            .nodes
+            .iter()
+            .enumerate()
+            .map(|(index, (id, node))| (*id, Forecast::new(node, index, policy, &scale)))
+            .collect();
+        let rules = view
+            .groups()
+            .map(|shard| (shard.descriptor.id, view.rule(shard, policy)))
+            .filter(|(_, rule)| !std::ptr::eq(*rule, &policy.rule))
+            .collect();
+
         let mut draft = Draft {
             view,
             policy,
-            forecasts: view
-                .nodes
-                .iter()
-                .enumerate()
-                .map(|(index, (id, node))| (*id, forecast(index, node)))
-                .collect(),
+            forecasts,
             now,
-            rules: rules.filter(|(_, rule)| !std::ptr::eq(*rule, &policy.rule)).collect(),
+            rules,
             zones: Zones::of(view, &policy.rule),
             scale,
             unled: BTreeSet::new(),
@@ -191,24 +200,16 @@ impl<'a> Draft<'a> {
             waiting: BTreeSet::new(),
             explained: explained.map(|shard| Explanation { shard, findings: Vec::new() }),
         };
+
         for shard in view.groups() {
             if !draft.has_live_leader_and_majority(shard) {
                 draft.unled.insert(shard.descriptor.id);
                 draft.note(shard, Goal::Repair, Finding::Held(Hold::NoLeader));
             }
-            draft.count(shard);
+            draft.count_shard(shard);
         }
         for operator in view.operators.values() {
-            if let Some(shard) = view.shard(operator.shard) {
-                draft.take(shard, &operator.action);
-                let held = Finding::Held(Hold::Operator(operator.to_string()));
-                draft.note(shard, operator.goal, held.clone());
-                let right = operator.action.absorbed();
-                if let Some(right) = right.and_then(|right| view.shard(right)) {
-                    let beside = Finding::Neighbour(operator.shard, Box::new(held));
-                    draft.note(right, operator.goal, beside);
-                }
-            }
+            draft.count_operator(operator);
         }
         draft
     }
@@ -231,7 +232,8 @@ impl<'a> Draft<'a> {
 
     /// The zones that the replicas of a shard on these nodes are in.
     pub(super) fn crowding(&self, shard: &ShardView, nodes: impl Iterator<Item = NodeId>) -> Crowding<'_> {
-        self.zones.crowding(self.rule(shard), nodes.filter_map(|node| Some(self.forecasts.get(&node)?.index)))
+        let indexes = nodes.filter_map(|node| self.forecasts.get(&node)).map(|forecast| forecast.index);
+        self.zones.crowding(self.rule(shard), indexes)
     }
 
     pub(super) fn health(&self, node: NodeId) -> Health {
@@ -245,10 +247,7 @@ impl<'a> Draft<'a> {
 
     /// Weight of a replica of the shard. Placement's replicas are not balanced.
     pub(super) fn weight(&self, shard: &ShardView) -> u64 {
-        match shard.is_placement() {
-            true => 0,
-            false => shard.bytes + self.policy.replica_bytes,
-        }
+        if shard.is_placement() { 0 } else { shard.bytes + self.policy.replica_bytes }
     }
 
     pub(super) fn load(&self, shard: &ShardView) -> ShardLoad {
@@ -264,14 +263,17 @@ impl<'a> Draft<'a> {
     /// The load that the nodes which may have voters of the shard would have in a perfect balance.
     pub(super) fn mean_load(&self, shard: &ShardView) -> f64 {
         let rule = self.rule(shard);
-        let nodes =
-            self.forecasts.values().filter(|it| it.may_give() && rule.refusal(&it.node.labels).is_none());
+        let nodes = self
+            .forecasts
+            .values()
+            .filter(|forecast| forecast.may_give() && rule.refusal(&forecast.node.labels).is_none());
         let operations: u64 = nodes.clone().map(|forecast| forecast.operations).sum();
         if operations == 0 {
-            0.0
-        } else {
-            operations as f64 / nodes.map(|forecast| forecast.size).sum::<f64>()
+            return 0.0;
         }
+
+        let size: f64 = nodes.map(|forecast| forecast.size).sum();
+        operations as f64 / size
     }
 
     /// Whether the shard has an operator in progress or planned, or waits for a limit.
@@ -283,8 +285,8 @@ impl<'a> Draft<'a> {
     /// The operator of the shard, in progress or planned.
     pub(super) fn operator(&self, shard: &ShardView) -> Option<&Operator> {
         let id = &shard.descriptor.id;
-        let under_way = self.view.operators.get(id);
-        under_way.or_else(|| self.planned.get(id))
+        let in_progress = self.view.operators.get(id);
+        in_progress.or_else(|| self.planned.get(id))
     }
 
     /// Whether the shard has a leader and a majority of its voters, all on nodes that report. Otherwise no
@@ -296,12 +298,12 @@ impl<'a> Draft<'a> {
     fn has_live_leader_and_majority(&self, shard: &ShardView) -> bool {
         let is_live = |voter: &Replica| self.is_live(voter.node);
         let live = shard.voters().filter(is_live).count();
-        let is_led = shard.leading().is_some_and(|leading| is_live(&leading));
-        is_led && live > shard.voters().count() / 2
+        let has_live_leader = shard.leading().is_some_and(|leading| is_live(&leading));
+        has_live_leader && live > shard.voters().count() / 2
     }
 
-    /// Whether a node has more broken links than the shard's leader. It would give the leadership back, unless the leader's
-    /// node is being drained.
+    /// Whether a node has more broken links than the shard's leader. Such a node would give the leadership back,
+    /// unless the leader's node is being drained.
     pub(super) fn has_worse_links(&self, node: &NodeView, shard: &ShardView) -> bool {
         if node.broken_links == 0 {
             return false;
@@ -327,15 +329,11 @@ impl<'a> Draft<'a> {
 
     /// Adds a proposal to the plan unless a limit prevents it. Returns the finding.
     pub(super) fn decide(&mut self, shard: &ShardView, goal: Goal, decision: Decision) -> Finding {
-        let admitted = decision.and_then(|proposal| match proposal {
-            Some(proposal) => self.check_limits(shard, goal, &proposal.action).map(|()| Some(proposal)),
-            None => Ok(None),
-        });
-        let finding = match admitted {
+        let finding = match self.admit(shard, goal, decision) {
             Ok(None) => Finding::InOrder,
             Ok(Some(Proposal { action, reason })) => {
-                self.take(shard, &action);
-                self.plan(shard, goal, action.clone(), reason.clone());
+                self.count_action(shard, &action);
+                self.push_operator(shard, goal, action.clone(), reason.clone());
                 Finding::Planned(action, reason)
             }
             Err(hold) => {
@@ -345,15 +343,25 @@ impl<'a> Draft<'a> {
                 Finding::Held(hold)
             }
         };
+
         self.note(shard, goal, finding.clone());
         finding
+    }
+
+    /// Turns a proposal that exceeds a limit into a hold.
+    fn admit(&self, shard: &ShardView, goal: Goal, decision: Decision) -> Decision {
+        if let Ok(Some(proposal)) = &decision {
+            self.check_limits(shard, goal, &proposal.action)?;
+        }
+        decision
     }
 
     /// Whether the limits permit an action.
     pub(super) fn check_limits(&self, shard: &ShardView, goal: Goal, action: &Action) -> Result<(), Hold> {
         let policy = self.policy;
-        let sending = shard.leading().and_then(|leading| self.forecasts.get(&leading.node));
-        let sending = sending.map_or(0, |forecast| forecast.sending);
+        let leader = shard.leading().and_then(|leading| self.forecasts.get(&leading.node));
+        let sending = leader.map_or(0, |forecast| forecast.sending);
+
         match action {
             Action::AddReadReplica { to } => self.check_arrivals(*to, ReplicaKind::ReadReplica),
             Action::Move { from, to } if from.id.is_read_replica() => {
@@ -361,20 +369,18 @@ impl<'a> Draft<'a> {
             }
             Action::Add { to } | Action::Move { to, .. } => {
                 self.check_arrivals(*to, ReplicaKind::Voter)?;
-                within(Limit::Sending, sending, policy.moves_per_node)?;
-                within(Limit::Moves, self.moves, policy.moves_per_cluster)
+                check_below(Limit::Sending, sending, policy.moves_per_node)?;
+                check_below(Limit::Moves, self.moves, policy.moves_per_cluster)
             }
             Action::Transfer { from, to } => {
-                let max = match goal == Goal::Relieve {
-                    true => policy.drains_per_node,
-                    false => policy.transfers_per_node,
-                };
+                let max =
+                    if goal == Goal::Relieve { policy.drains_per_node } else { policy.transfers_per_node };
                 let forecasts = [from, to].map(|node| self.forecasts.get(node));
                 let transfers = forecasts.into_iter().flatten().map(|forecast| forecast.transfers);
-                within(Limit::Transfers, transfers.max().unwrap_or(0), max)
+                check_below(Limit::Transfers, transfers.max().unwrap_or(0), max)
             }
-            Action::Split { .. } => within(Limit::Splits, self.splits, policy.splits_at_once),
-            Action::Merge { .. } => within(Limit::Merges, self.merges, policy.merges_at_once),
+            Action::Split { .. } => check_below(Limit::Splits, self.splits, policy.splits_at_once),
+            Action::Merge { .. } => check_below(Limit::Merges, self.merges, policy.merges_at_once),
             Action::Remove { .. } => Ok(()),
         }
     }
@@ -387,7 +393,7 @@ impl<'a> Draft<'a> {
     fn check_arrivals(&self, node: NodeId, kind: ReplicaKind) -> Result<(), Hold> {
         match self.forecasts.get(&node) {
             Some(forecast) => self.check_arrivals_at(forecast, kind),
-            None => within(Limit::Arriving, 0, self.policy.moves_per_node),
+            None => check_below(Limit::Arriving, 0, self.policy.moves_per_node),
         }
     }
 
@@ -396,11 +402,12 @@ impl<'a> Draft<'a> {
         if !forecast.node.has_reported_disk() {
             return Err(Hold::UnknownDisk(forecast.node.id));
         }
+
         let arriving = match kind {
             ReplicaKind::Voter => forecast.arriving,
             ReplicaKind::ReadReplica => forecast.filling,
         };
-        within(Limit::Arriving, arriving, self.policy.moves_per_node)
+        check_below(Limit::Arriving, arriving, self.policy.moves_per_node)
     }
 
     /// Whether a node will have enough disk space for a replica of the shard.
@@ -409,18 +416,23 @@ impl<'a> Draft<'a> {
         forecast.node.has_disk_space(more_bytes, self.policy)
     }
 
-    fn plan(&mut self, shard: &ShardView, goal: Goal, action: Action, reason: String) {
-        let (bytes, time) = match &action {
-            Action::Add { .. } | Action::Move { .. } => {
-                (shard.copy_bytes(), self.policy.copy_time(shard.snapshot_bytes()))
-            }
-            Action::Split { .. } => (0, self.policy.split_time(shard.bytes)),
-            Action::AddReadReplica { .. } => (shard.copy_bytes(), self.policy.operator_time),
-            Action::Remove { .. } | Action::Transfer { .. } | Action::Merge { .. } => {
-                (0, self.policy.operator_time)
+    fn push_operator(&mut self, shard: &ShardView, goal: Goal, action: Action, reason: String) {
+        let bytes = match &action {
+            Action::Add { .. } | Action::Move { .. } | Action::AddReadReplica { .. } => shard.copy_bytes(),
+            Action::Remove { .. } | Action::Transfer { .. } | Action::Split { .. } | Action::Merge { .. } => {
+                0
             }
         };
-        let expires_ms = self.now.wall_ms() + time.as_millis() as u64;
+        let timeout = match &action {
+            Action::Add { .. } | Action::Move { .. } => self.policy.copy_time(shard.snapshot_bytes()),
+            Action::Split { .. } => self.policy.split_time(shard.bytes),
+            Action::AddReadReplica { .. }
+            | Action::Remove { .. }
+            | Action::Transfer { .. }
+            | Action::Merge { .. } => self.policy.operator_time,
+        };
+        let expires_ms = self.now.wall_ms() + timeout.as_millis() as u64;
+
         let operator = Operator {
             shard: shard.descriptor.id,
             goal,
@@ -436,52 +448,73 @@ impl<'a> Draft<'a> {
     }
 
     /// Counts the current state of a shard.
-    fn count(&mut self, shard: &ShardView) {
+    fn count_shard(&mut self, shard: &ShardView) {
         let weight = self.weight(shard);
         let has_requests = shard.work.cost(self.policy) > self.policy.leader_operations;
         let is_measured = shard.measured_for.is_some() || !has_requests || !self.is_led(shard);
+
         for replica in &shard.descriptor.replicas {
             let operations = self.operations(shard, *replica);
-            let has_arrived =
+            let arrived_recently =
                 shard.arrived.get(&replica.id).is_some_and(|ago| *ago < self.policy.leader_rest);
-            if let Some(forecast) = self.forecasts.get_mut(&replica.node) {
-                forecast.bytes += weight;
-                forecast.operations += operations;
-                forecast.present_operations += operations;
-                forecast.heaviest = forecast.heaviest.max(operations);
-                forecast.is_measured &= is_measured;
-                forecast.is_receiving |= has_arrived && !shard.is_placement();
+            let Some(forecast) = self.forecasts.get_mut(&replica.node) else {
+                continue;
+            };
 
-                if replica.id.is_read_replica() && shard.leader.is_some() && !shard.is_filled(replica.id) {
-                    forecast.filling += 1;
-                    forecast.arriving_bytes += shard.copy_bytes();
-                }
+            forecast.bytes += weight;
+            forecast.operations += operations;
+            forecast.present_operations += operations;
+            forecast.heaviest = forecast.heaviest.max(operations);
+            forecast.is_measured &= is_measured;
+            forecast.is_receiving |= arrived_recently && !shard.is_placement();
+
+            if replica.id.is_read_replica() && shard.leader.is_some() && !shard.is_filled(replica.id) {
+                forecast.filling += 1;
+                forecast.arriving_bytes += shard.copy_bytes();
             }
         }
+
         if let Some(forecast) = self.leader_forecast(shard) {
             forecast.leaders += u64::from(!shard.is_placement());
         }
     }
 
+    /// Counts an operator in progress, and notes it as a finding for each shard that it occupies.
+    fn count_operator(&mut self, operator: &Operator) {
+        let view = self.view;
+        let Some(shard) = view.shard(operator.shard) else {
+            return;
+        };
+        self.count_action(shard, &operator.action);
+
+        let held = Finding::Held(Hold::Operator(operator.to_string()));
+        self.note(shard, operator.goal, held.clone());
+        if let Some(absorbed) = operator.action.absorbed()
+            && let Some(right) = view.shard(absorbed)
+        {
+            self.note(right, operator.goal, Finding::Neighbour(operator.shard, Box::new(held)));
+        }
+    }
+
     /// Counts an action as in progress, and its result.
-    fn take(&mut self, shard: &ShardView, action: &Action) {
+    fn count_action(&mut self, shard: &ShardView, action: &Action) {
         match action {
-            Action::Add { to } => self.add(shard, *to),
-            Action::AddReadReplica { to } => self.add_read_replica(shard, *to),
-            Action::Remove { replica } => self.remove(shard, replica.node),
+            Action::Add { to } => self.count_new_voter(shard, *to),
+            Action::AddReadReplica { to } => self.count_new_read_replica(shard, *to),
+            Action::Remove { replica } => self.count_removal(shard, replica.node),
             Action::Move { from, to } if from.id.is_read_replica() => {
-                self.add_read_replica(shard, *to);
-                self.remove(shard, from.node);
+                self.count_new_read_replica(shard, *to);
+                self.count_removal(shard, from.node);
             }
             Action::Move { from, to } => {
-                self.add(shard, *to);
-                self.remove(shard, from.node);
+                self.count_new_voter(shard, *to);
+                self.count_removal(shard, from.node);
                 if shard.leader == Some(from.id) {
-                    self.try_transfer(shard, *to);
+                    self.count_leader_change(shard, *to);
                 }
             }
             Action::Transfer { from, to } => {
-                self.try_transfer(shard, *to);
+                self.count_leader_change(shard, *to);
                 for node in [from, to] {
                     if let Some(forecast) = self.forecasts.get_mut(node) {
                         forecast.transfers += 1;
@@ -489,17 +522,22 @@ impl<'a> Draft<'a> {
                 }
             }
             Action::Split { .. } => self.splits += 1,
-            Action::Merge { right, .. } => self.absorb(shard, *right),
+            Action::Merge { right, .. } => self.count_merge(shard, *right),
         }
     }
 
     /// After a merge the right shard has no replicas and no leader of its own.
-    fn absorb(&mut self, shard: &ShardView, right: ShardId) {
+    fn count_merge(&mut self, shard: &ShardView, right: ShardId) {
         self.merges += 1;
         let is_first = self.absorbed.insert(right);
-        let Some(right) = self.view.shard(right).filter(|_| is_first) else {
+        if !is_first {
+            return;
+        }
+        let Some(right) = self.view.shard(right) else {
             return;
         };
+
+        // The data stays on the nodes, so they save only the fixed weight of a replica.
         for replica in &right.descriptor.replicas {
             if let Some(forecast) = self.forecasts.get_mut(&replica.node) {
                 forecast.bytes -= self.policy.replica_bytes;
@@ -511,39 +549,47 @@ impl<'a> Draft<'a> {
             forecast.operations -= leadership;
             forecast.leaders -= 1;
         }
+
+        // The left leader takes over the requests, but not the fixed cost of leading a shard.
         let added = leadership.saturating_sub(self.policy.leader_operations);
         if let Some(forecast) = self.leader_forecast(shard) {
             forecast.operations += added;
         }
     }
 
-    fn add(&mut self, shard: &ShardView, to: NodeId) {
+    fn count_new_voter(&mut self, shard: &ShardView, to: NodeId) {
         if shard.voter_on(to).is_some() {
             return;
         }
+        self.moves += 1;
+
         let weight = self.weight(shard);
         let load = self.load(shard);
-        self.moves += 1;
         if let Some(forecast) = self.forecasts.get_mut(&to) {
             forecast.arriving += 1;
             forecast.is_receiving = true;
             forecast.arriving_bytes += shard.copy_bytes();
+
+            // If the node already has the learner, `count_shard` has counted it.
             if shard.descriptor.replica_on(to).is_none() {
                 forecast.bytes += weight;
                 forecast.operations += load.follower;
             }
         }
+
         if let Some(forecast) = self.leader_forecast(shard) {
             forecast.sending += 1;
         }
     }
 
-    fn add_read_replica(&mut self, shard: &ShardView, to: NodeId) {
+    fn count_new_read_replica(&mut self, shard: &ShardView, to: NodeId) {
+        if shard.descriptor.replica_on(to).is_some() {
+            return;
+        }
+
         let weight = self.weight(shard);
         let load = self.load(shard);
-        if let Some(forecast) =
-            self.forecasts.get_mut(&to).filter(|_| shard.descriptor.replica_on(to).is_none())
-        {
+        if let Some(forecast) = self.forecasts.get_mut(&to) {
             forecast.filling += 1;
             forecast.arriving_bytes += shard.copy_bytes();
             forecast.bytes += weight;
@@ -551,19 +597,23 @@ impl<'a> Draft<'a> {
         }
     }
 
-    fn remove(&mut self, shard: &ShardView, from: NodeId) {
+    fn count_removal(&mut self, shard: &ShardView, from: NodeId) {
+        if shard.descriptor.replica_on(from).is_none() {
+            return;
+        }
+
         let weight = self.weight(shard);
         let load = self.load(shard);
-        let holds = shard.descriptor.replica_on(from).is_some();
-        if let Some(forecast) = self.forecasts.get_mut(&from).filter(|_| holds) {
+        if let Some(forecast) = self.forecasts.get_mut(&from) {
             forecast.bytes -= weight;
             forecast.operations -= load.follower;
         }
     }
 
-    fn try_transfer(&mut self, shard: &ShardView, to: NodeId) {
+    fn count_leader_change(&mut self, shard: &ShardView, to: NodeId) {
         let leadership = self.load(shard).leadership();
         let leaders = u64::from(!shard.is_placement());
+
         if let Some(forecast) = self.leader_forecast(shard) {
             forecast.operations -= leadership;
             forecast.leaders -= leaders;
@@ -580,9 +630,6 @@ impl<'a> Draft<'a> {
     }
 }
 
-fn within(limit: Limit, count: usize, max: usize) -> Result<(), Hold> {
-    match count < max {
-        true => Ok(()),
-        false => Err(Hold::Limit(limit, max)),
-    }
+fn check_below(limit: Limit, count: usize, max: usize) -> Result<(), Hold> {
+    if count < max { Ok(()) } else { Err(Hold::Limit(limit, max)) }
 }

@@ -19,6 +19,7 @@ pub(super) fn relieve(draft: &Draft<'_>, shard: &ShardView) -> Decision {
     let Err(unfit) = forecast.fitness(shard) else {
         return Ok(None);
     };
+
     let to = successor(draft, shard, leading).ok_or(Hold::NoSuccessor)?;
     Ok(Some(Proposal {
         action: Action::Transfer { from: leading.node, to: to.node.id },
@@ -35,6 +36,7 @@ pub(super) fn prefer(draft: &Draft<'_>, shard: &ShardView) -> Decision {
     if rule.prefers(&forecast.node.labels) {
         return Ok(None);
     }
+
     let successor = successor(draft, shard, leading);
     let preferred = successor.filter(|forecast| rule.prefers(&forecast.node.labels));
     let to = preferred.ok_or(Hold::NoSuccessor)?.node.id;
@@ -44,6 +46,7 @@ pub(super) fn prefer(draft: &Draft<'_>, shard: &ShardView) -> Decision {
     }))
 }
 
+/// The leading replica of a shard, and the forecast for its node.
 pub(super) fn leader<'d, 'a>(draft: &'d Draft<'a>, shard: &ShardView) -> Option<(Replica, &'d Forecast<'a>)> {
     let leading = shard.leading()?;
     Some((leading, draft.forecasts.get(&leading.node)?))
@@ -51,10 +54,13 @@ pub(super) fn leader<'d, 'a>(draft: &'d Draft<'a>, shard: &ShardView) -> Option<
 
 /// Whether a replica is on a suitable node and up to date, so that it can lead.
 pub(super) fn can_lead(draft: &Draft<'_>, shard: &ShardView, voter: Replica) -> bool {
-    let forecast = draft.forecasts.get(&voter.node);
-    forecast.is_some_and(|forecast| {
-        forecast.fitness(shard).is_ok() && !draft.has_worse_links(forecast.node, shard)
-    }) && !shard.rejected_by.contains(&voter.node)
+    let Some(forecast) = draft.forecasts.get(&voter.node) else {
+        return false;
+    };
+
+    forecast.fitness(shard).is_ok()
+        && !draft.has_worse_links(forecast.node, shard)
+        && !shard.rejected_by.contains(&voter.node)
         && shard.caught_up(voter.id, draft.policy)
 }
 
@@ -63,24 +69,24 @@ pub(super) fn can_lead(draft: &Draft<'_>, shard: &ShardView, voter: Replica) -> 
 fn successor<'d, 'a>(draft: &'d Draft<'a>, shard: &ShardView, leading: Replica) -> Option<&'d Forecast<'a>> {
     let rule = draft.rule(shard);
     let others = shard.voters().filter(|voter| voter.id != leading.id);
-    let able = others.filter(|voter| can_lead(draft, shard, *voter));
-    let forecasts = able.filter_map(|voter| draft.forecasts.get(&voter.node));
+    let eligible = others.filter(|voter| can_lead(draft, shard, *voter));
+    let forecasts = eligible.filter_map(|voter| draft.forecasts.get(&voter.node));
 
     let load = draft.load(shard);
-    let afterwards = |forecast: &Forecast<'_>| {
+    let level_as_leader = |forecast: &Forecast<'_>| {
         if load.is_idle() {
             (forecast.leaders + 1) as f64 / forecast.size
         } else {
             forecast.load_with(load.leadership())
         }
     };
+
     forecasts.min_by(|one, other| {
-        let preference = rule.prefers(&other.node.labels).cmp(&rule.prefers(&one.node.labels));
-        let links = one.node.broken_links.cmp(&other.node.broken_links);
-        links
-            .then(preference)
-            .then(afterwards(one).total_cmp(&afterwards(other)))
-            .then(one.node.id.cmp(&other.node.id))
+        let by_links = one.node.broken_links.cmp(&other.node.broken_links);
+        let by_preference = rule.prefers(&other.node.labels).cmp(&rule.prefers(&one.node.labels));
+        let by_level = level_as_leader(one).total_cmp(&level_as_leader(other));
+        let by_id = one.node.id.cmp(&other.node.id);
+        by_links.then(by_preference).then(by_level).then(by_id)
     })
 }
 

@@ -1,7 +1,7 @@
 //! Moves voters away from nodes whose disks stay low. Pure.
 //!
-//! A move frees nothing by itself. The node decides when enough has left for a rewrite of its engine, and then stops asking. The
-//! operators have the goal `Vacate`, since nodes of earlier releases could not read a new one.
+//! A move frees no space by itself. The node decides when enough data has left for a rewrite of its engine, and then
+//! stops asking for relief. The operators have the goal `Vacate`, since nodes of earlier releases could not read a new goal.
 
 use std::cmp::Reverse;
 
@@ -14,7 +14,7 @@ use crate::placement::plan::replicas::{check_no_learner, has_surplus, nodes, wit
 use crate::placement::plan::targets::{check_zones, targets_with_spare_space};
 use crate::placement::shard::ShardView;
 
-/// Shards that take no puts come first, and then the largest ones.
+/// Plans the moves. Shards that refuse puts come first, and then the largest ones.
 pub(super) fn move_replicas(draft: &mut Draft<'_>) {
     if !draft.view.nodes.values().any(|node| node.disk.needs_relief) {
         return;
@@ -32,12 +32,14 @@ pub(super) fn move_replicas(draft: &mut Draft<'_>) {
     }
 }
 
+/// Whether at least half of the voters have low disks, so that no majority has space.
 fn refuses_puts(draft: &Draft<'_>, shard: &ShardView) -> bool {
     let is_low = |voter: &Replica| draft.view.nodes.get(&voter.node).is_some_and(|node| node.has_low_disk());
     2 * shard.voters().filter(is_low).count() >= shard.voters().count()
 }
 
-/// All shards prefer the same node, so that one node gets free space even if the targets have little.
+/// The voter to move. All shards prefer the node with the lowest id, so that one node gets free space even if
+/// the targets have little.
 fn leaving_voter(draft: &Draft<'_>, shard: &ShardView) -> Option<Replica> {
     let needs_relief =
         |voter: &Replica| draft.view.nodes.get(&voter.node).is_some_and(|node| node.disk.needs_relief);
@@ -46,12 +48,15 @@ fn leaving_voter(draft: &Draft<'_>, shard: &ShardView) -> Option<Replica> {
 
 fn move_away(draft: &Draft<'_>, shard: &ShardView, from: Replica) -> Decision {
     check_no_learner(shard)?;
-    let to = targets_with_spare_space(draft, shard, &without(&nodes(shard), from.node))?.best()?;
 
-    // Only a shard that takes no puts gives up a zone.
+    let kept = without(&nodes(shard), from.node);
+    let to = targets_with_spare_space(draft, shard, &kept)?.best()?;
+
+    // Only a shard that refuses puts may move to a more crowded zone.
     if !refuses_puts(draft, shard) {
         check_zones(draft, shard, from.node, to)?;
     }
+
     let reason = format!("{} {}", from.node, Excluded::DiskFull);
     Ok(Some(Proposal { action: Action::Move { from, to }, reason }))
 }

@@ -6,6 +6,20 @@
 //! moved to the node with the most free space, and a plan one second later is empty unless something has
 //! changed.
 //!
+//! `round.rs` calls the planner with a view from `view.rs`. The steps are:
+//!
+//! 1. Count what each node will have after the operators in progress (`draft.rs`).
+//! 2. Move leadership off unfit nodes (`leaders.rs`).
+//! 3. Replace lost replicas, remove surplus ones, and vacate nodes (`replicas.rs`, `low_disks.rs`). `targets.rs`
+//!    chooses the node for a new replica.
+//! 4. Apply the placement rules to key ranges, replicas and leaders (`split.rs`, `replicas.rs`, `leaders.rs`).
+//! 5. Split large shards and shards with a high load (`split.rs`, `split_load.rs`).
+//! 6. Balance load, then bytes (`balance.rs`, `overload.rs`).
+//! 7. Add and remove read replicas (`read_replicas.rs`).
+//! 8. Merge small shards (`merge.rs`).
+//!
+//! The round then records the operators, and `operator.rs` derives their steps.
+//!
 //! Planning terminates. The action for a goal removes the reason for it, and never creates a reason for a
 //! more urgent goal: replicas are placed only on suitable nodes, balancing respects the rules and needs a
 //! clear improvement, a split leaves both halves on the same nodes, and a merged shard is far from the split
@@ -62,38 +76,39 @@ fn draft_plan<'a>(
         match goal {
             // Only administrators create these operators.
             Goal::Order => {}
-            Goal::Relieve => each(&mut draft, goal, leaders::relieve),
-            Goal::Repair => repair(&mut draft),
-            Goal::Reduce => each(&mut draft, goal, replicas::reduce),
+            Goal::Relieve => plan_goal(&mut draft, goal, leaders::relieve),
+            Goal::Repair => plan_repairs(&mut draft),
+            Goal::Reduce => plan_goal(&mut draft, goal, replicas::reduce),
             Goal::Vacate => {
                 low_disks::move_replicas(&mut draft);
-                each(&mut draft, goal, replicas::vacate);
+                plan_goal(&mut draft, goal, replicas::vacate);
             }
-            Goal::Part => each(&mut draft, goal, split::part),
-            Goal::Obey => each(&mut draft, goal, replicas::obey),
-            Goal::Spread => each(&mut draft, goal, replicas::spread),
-            Goal::Prefer => each(&mut draft, goal, leaders::prefer),
-            Goal::SplitSize => each(&mut draft, goal, split::by_size),
-            Goal::SplitLoad => each(&mut draft, goal, split_load::by_load),
+            Goal::Part => plan_goal(&mut draft, goal, split::part),
+            Goal::Obey => plan_goal(&mut draft, goal, replicas::obey),
+            Goal::Spread => plan_goal(&mut draft, goal, replicas::spread),
+            Goal::Prefer => plan_goal(&mut draft, goal, leaders::prefer),
+            Goal::SplitSize => plan_goal(&mut draft, goal, split::by_size),
+            Goal::SplitLoad => plan_goal(&mut draft, goal, split_load::by_load),
             Goal::EvenLoad => {
                 balance::even_load(&mut draft);
                 overload::move_replicas(&mut draft);
             }
             Goal::EvenBytes => balance::even_bytes(&mut draft),
-            Goal::ReadReplicas => each(&mut draft, goal, read_replicas::provide),
+            Goal::ReadReplicas => plan_goal(&mut draft, goal, read_replicas::provide),
             Goal::Merge => merge::merge(&mut draft),
         }
     }
     draft
 }
 
+/// Decides what one goal needs for one shard.
 type GoalCheck = fn(&Draft<'_>, &ShardView) -> Decision;
 
 /// Checks one goal for all groups to which it applies.
-fn each(draft: &mut Draft<'_>, goal: Goal, check: GoalCheck) {
+fn plan_goal(draft: &mut Draft<'_>, goal: Goal, check: GoalCheck) {
     for shard in draft.view.groups() {
         if applies(draft, goal, shard) {
-            one(draft, goal, shard, check);
+            plan_shard(draft, goal, shard, check);
         }
     }
 }
@@ -119,18 +134,19 @@ fn applies(draft: &Draft<'_>, goal: Goal, shard: &ShardView) -> bool {
 }
 
 /// The shards that can lose the fewest replicas come first.
-fn repair(draft: &mut Draft<'_>) {
+fn plan_repairs(draft: &mut Draft<'_>) {
     let mut shards: Vec<&ShardView> = draft.view.groups().collect();
     shards.sort_by_cached_key(|shard| replicas::tolerated_failures(draft, shard));
     for shard in shards {
-        one(draft, Goal::Repair, shard, replicas::repair);
+        plan_shard(draft, Goal::Repair, shard, replicas::repair);
     }
 }
 
-fn one(draft: &mut Draft<'_>, goal: Goal, shard: &ShardView, check: GoalCheck) {
+fn plan_shard(draft: &mut Draft<'_>, goal: Goal, shard: &ShardView, check: GoalCheck) {
     if draft.is_occupied(shard) || !draft.is_led(shard) {
         return;
     }
+
     let decision = check(draft, shard);
     draft.decide(shard, goal, decision);
 }

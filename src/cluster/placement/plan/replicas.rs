@@ -27,8 +27,9 @@ use crate::placement::shard::ShardView;
 
 /// How many replicas can fail before the majority is lost; negative when it is lost already.
 pub(super) fn tolerated_failures(draft: &Draft<'_>, shard: &ShardView) -> i64 {
-    let live = shard.voters().filter(|voter| draft.is_live(voter.node));
-    live.count() as i64 - (shard.voters().count() / 2 + 1) as i64
+    let live = shard.voters().filter(|voter| draft.is_live(voter.node)).count();
+    let majority = shard.voters().count() / 2 + 1;
+    live as i64 - majority as i64
 }
 
 /// Repair: as many replicas as the rule requires, and none on a dead node.
@@ -39,21 +40,21 @@ pub(super) fn repair(draft: &Draft<'_>, shard: &ShardView) -> Decision {
             Health::Up | Health::WrongClock | Health::Slow | Health::Suspect => Err(Hold::Learner(learner)),
         };
     }
-    let (voters, wanted) = (nodes(shard), draft.rule(shard).replicas);
-    let mut dead = shard.voters();
-    let dead = dead.find(|voter| draft.health(voter.node) == Health::Dead);
-    if let Some(dead) = dead.filter(|_| !has_surplus(draft, shard)) {
-        let reason = match draft.view.nodes.get(&dead.node) {
-            Some(node) if node.is_replaced => format!("another node has the name and address of {}", node.id),
-            Some(node) => format!("no report from {} for {} s", node.id, node.silent_for.as_secs()),
-            None => format!("{} is no longer a member", dead.node),
-        };
-        return replace(draft, shard, dead, reason);
+
+    let dead = shard.voters().find(|voter| draft.health(voter.node) == Health::Dead);
+    if let Some(dead) = dead
+        && !has_surplus(draft, shard)
+    {
+        return replace(draft, shard, dead, why_dead(draft, dead.node));
     }
+
+    let voters = nodes(shard);
+    let wanted = draft.rule(shard).replicas;
     if voters.len() < wanted {
         let reason = replicas_instead_of(voters.len(), wanted);
         return place_voter(draft, shard, &voters, |to| Proposal { action: Action::Add { to }, reason });
     }
+
     match voters.iter().find_map(|voter| not_reporting(draft, *voter)) {
         Some(hold) => Err(hold),
         None => Ok(None),
@@ -63,26 +64,27 @@ pub(super) fn repair(draft: &Draft<'_>, shard: &ShardView) -> Decision {
 /// Reduce: no more replicas than the rule requires. If the keys of two rules are in one shard, the shard is
 /// split first, since the other rule may require more replicas.
 pub(super) fn reduce(draft: &Draft<'_>, shard: &ShardView) -> Decision {
-    let (voters, wanted) = (nodes(shard), draft.rule(shard).replicas);
-    let is_parted = draft.view.wanted_bound(&shard.descriptor.range).is_none();
-    if !has_surplus(draft, shard) || !(is_parted || shard.is_placement()) {
+    let must_split_first =
+        draft.view.wanted_bound(&shard.descriptor.range).is_some() && !shard.is_placement();
+    if !has_surplus(draft, shard) || must_split_first {
         return Ok(None);
     }
     check_no_learner(shard)?;
+
+    let voters = nodes(shard);
+    let wanted = draft.rule(shard).replicas;
     let worst = shard.voters().max_by_key(|voter| removal_priority(draft, shard, &voters, voter));
     let worst = worst.expect("a shard with surplus replicas has voters");
-    let left = without(&voters, worst.node);
-    let live = left.iter().filter(|node| draft.is_live(**node)).count();
+    let kept = without(&voters, worst.node);
+
     // Do not remove a reachable replica while it is uncertain whether an unreachable one will return.
-    let majority = left.len() / 2 + 1;
-    let needed = match draft.is_live(worst.node) {
-        true => majority.max(wanted),
-        false => majority,
-    };
+    let majority = kept.len() / 2 + 1;
+    let needed = if draft.is_live(worst.node) { majority.max(wanted) } else { majority };
+    let live = kept.iter().filter(|node| draft.is_live(**node)).count();
     if live < needed {
-        let left = left.len();
-        return Err(Hold::TooFewReachable { live, left });
+        return Err(Hold::TooFewReachable { live, left: kept.len() });
     }
+
     let reason = replicas_instead_of(voters.len(), wanted);
     Ok(Some(remove(worst, reason)))
 }
@@ -92,13 +94,16 @@ pub(super) fn vacate(draft: &Draft<'_>, shard: &ShardView) -> Decision {
     if has_surplus(draft, shard) {
         return Ok(None);
     }
-    let leaving = |voter: &Replica| why_vacated(shard, draft.view.nodes.get(&voter.node)?);
-    let mut voters = shard.voters();
-    let Some((voter, why)) = voters.find_map(|voter| leaving(&voter).map(|why| (voter, why))) else {
-        return Ok(None);
-    };
-    check_no_learner(shard)?;
-    replace(draft, shard, voter, format!("{} {why}", voter.node))
+
+    for voter in shard.voters() {
+        if let Some(node) = draft.view.nodes.get(&voter.node)
+            && let Some(why) = why_vacated(shard, node)
+        {
+            check_no_learner(shard)?;
+            return replace(draft, shard, voter, format!("{} {why}", voter.node));
+        }
+    }
+    Ok(None)
 }
 
 /// Obey: no replica on a node that the rule excludes.
@@ -106,16 +111,17 @@ pub(super) fn obey(draft: &Draft<'_>, shard: &ShardView) -> Decision {
     if has_surplus(draft, shard) {
         return Ok(None);
     }
+
     let rule = draft.rule(shard);
-    let excluded_by = |voter: &Replica| Excluded::by_labels(rule, &draft.view.nodes.get(&voter.node)?.labels);
-    let mut voters = shard.voters();
-    let excluded = voters.find_map(|voter| excluded_by(&voter).map(|why| (voter, why)));
-    let Some((voter, why)) = excluded else {
-        return Ok(None);
-    };
-    check_no_learner(shard)?;
-    let reason = format!("{} {why}", voter.node);
-    replace(draft, shard, voter, reason)
+    for voter in shard.voters() {
+        if let Some(node) = draft.view.nodes.get(&voter.node)
+            && let Some(why) = Excluded::by_labels(rule, &node.labels)
+        {
+            check_no_learner(shard)?;
+            return replace(draft, shard, voter, format!("{} {why}", voter.node));
+        }
+    }
+    Ok(None)
 }
 
 /// Spread: no two replicas in one zone if another zone is available.
@@ -123,36 +129,41 @@ pub(super) fn spread(draft: &Draft<'_>, shard: &ShardView) -> Decision {
     if has_surplus(draft, shard) {
         return Ok(None);
     }
-    let (rule, voters) = (draft.rule(shard), nodes(shard));
-    let replicas_in_zone = |voter: &Replica| replicas_in_zone(draft, rule, &voters, voter.node);
-    let mut crowded: Vec<Replica> = shard.voters().filter(|voter| replicas_in_zone(voter) > 0).collect();
+
+    let rule = draft.rule(shard);
+    let voters = nodes(shard);
+    let others_in_zone = |voter: &Replica| replicas_in_zone(draft, rule, &voters, voter.node);
+    let mut crowded: Vec<Replica> = shard.voters().filter(|voter| others_in_zone(voter) > 0).collect();
     if crowded.is_empty() {
         return Ok(None);
     }
     check_no_learner(shard)?;
-    // Move followers before the leader, and older replicas before newer ones.
+
+    // Begin with the most crowded zone. Move followers before the leader, and older replicas before newer ones.
     crowded.sort_by_key(|voter| {
         let leads = shard.leader == Some(voter.id);
-        (Reverse(replicas_in_zone(voter)), leads, voter.id)
+        (Reverse(others_in_zone(voter)), leads, voter.id)
     });
-    let mut hold = Hold::NoZone { replicas: crowded.first().map_or(0, replicas_in_zone) + 1 };
+
+    let mut hold = Hold::NoZone { replicas: crowded.first().map_or(0, others_in_zone) + 1 };
     for voter in crowded {
         let kept = without(&voters, voter.node);
         let targets = targets_with_spare_space(draft, shard, &kept)?;
-        if targets.replicas_in_zone >= replicas_in_zone(&voter) {
+        if targets.replicas_in_zone >= others_in_zone(&voter) {
             continue;
         }
         if shard.moved_recently(voter.id, draft.policy) {
             hold = Hold::RecentChange;
             continue;
         }
+
         let to = targets.best()?;
-        let zone = draft.view.nodes.get(&voter.node);
-        let zone = zone.and_then(|node| rule.zone(&node.labels)).unwrap_or("");
-        let (name, both) = (&rule.spread, replicas_in_zone(&voter) + 1);
+        let node = draft.view.nodes.get(&voter.node);
+        let zone = node.and_then(|node| rule.zone(&node.labels)).unwrap_or("");
+        let count = others_in_zone(&voter) + 1;
         return Ok(Some(Proposal {
             action: Action::Move { from: voter, to },
-            reason: format!("{both} replicas are in {name}={zone}"),
+            reason: format!("{count} replicas are in {}={zone}", rule.spread),
         }));
     }
     Err(hold)
@@ -160,8 +171,10 @@ pub(super) fn spread(draft: &Draft<'_>, shard: &ShardView) -> Decision {
 
 /// A replica that is being added must be finished first: the shard's leader rejects other changes until then.
 pub(super) fn check_no_learner(shard: &ShardView) -> Result<(), Hold> {
-    let learner = shard.learner();
-    learner.map_or(Ok(()), |learner| Err(Hold::Learner(learner)))
+    match shard.learner() {
+        Some(learner) => Err(Hold::Learner(learner)),
+        None => Ok(()),
+    }
 }
 
 /// Whether the shard has more replicas than its rule requires. Removing the surplus comes first.
@@ -169,13 +182,13 @@ pub(super) fn has_surplus(draft: &Draft<'_>, shard: &ShardView) -> bool {
     shard.voters().count() > draft.rule(shard).replicas
 }
 
+/// The nodes of the shard's voters.
 pub(super) fn nodes(shard: &ShardView) -> Vec<NodeId> {
     shard.voters().map(|voter| voter.node).collect()
 }
 
 pub(super) fn without(nodes: &[NodeId], left_out: NodeId) -> Vec<NodeId> {
-    let kept = nodes.iter().copied();
-    kept.filter(|node| *node != left_out).collect()
+    nodes.iter().copied().filter(|node| *node != left_out).collect()
 }
 
 fn replace(draft: &Draft<'_>, shard: &ShardView, from: Replica, reason: String) -> Decision {
@@ -183,15 +196,15 @@ fn replace(draft: &Draft<'_>, shard: &ShardView, from: Replica, reason: String) 
     place_voter(draft, shard, &kept, |to| Proposal { action: Action::Move { from, to }, reason })
 }
 
-/// Proposes a voter on the best node. If the only suitable nodes have read replicas, one of these is removed first.
+/// Proposes a voter on the best node. If the only suitable nodes have read replicas, one read replica is removed first.
 fn place_voter(
     draft: &Draft<'_>,
     shard: &ShardView,
     kept: &[NodeId],
-    on: impl FnOnce(NodeId) -> Proposal,
+    propose: impl FnOnce(NodeId) -> Proposal,
 ) -> Decision {
     match targets_with_fallback(draft, shard, kept) {
-        Ok(targets) => Ok(Some(on(targets.best()?))),
+        Ok(targets) => Ok(Some(propose(targets.best()?))),
         Err(hold) => {
             let read_replica = replaceable_read_replica(draft, shard).ok_or(hold)?;
             Ok(Some(remove(read_replica, format!("a voter needs {}", read_replica.node))))
@@ -203,6 +216,7 @@ pub(super) fn remove(replica: Replica, reason: String) -> Proposal {
     Proposal { action: Action::Remove { replica }, reason }
 }
 
+/// Why a replica of the shard must leave the node; `None` if its role and duty let the replica stay.
 pub(super) fn why_vacated(shard: &ShardView, node: &NodeView) -> Option<Unfit> {
     if !node.is_for(shard.descriptor.id) {
         return Some(Unfit::Role(node.role));
@@ -213,6 +227,15 @@ pub(super) fn why_vacated(shard: &ShardView, node: &NodeView) -> Option<Unfit> {
     }
 }
 
+fn why_dead(draft: &Draft<'_>, dead: NodeId) -> String {
+    match draft.view.nodes.get(&dead) {
+        Some(node) if node.is_replaced => format!("another node has the name and address of {}", node.id),
+        Some(node) => format!("no report from {} for {} s", node.id, node.silent_for.as_secs()),
+        None => format!("{dead} is no longer a member"),
+    }
+}
+
+/// The reason to wait for a node that has stopped reporting, but does not count as dead yet.
 fn not_reporting(draft: &Draft<'_>, node: NodeId) -> Option<Hold> {
     match draft.health(node) {
         Health::Up | Health::WrongClock | Health::Slow | Health::Dead => None,
@@ -235,6 +258,7 @@ fn removal_priority(
     let rule: &Rule = draft.rule(shard);
     let node = draft.view.nodes.get(&voter.node);
     let health = draft.health(voter.node);
+
     (
         health == Health::Dead,
         node.is_some_and(|node| why_vacated(shard, node).is_some()),

@@ -17,9 +17,17 @@ use crate::placement::shard::ShardView;
 
 /// The choice among the suitable nodes.
 pub(super) struct Targets {
+    /// An error if the replica must wait for the best node.
     best: Result<NodeId, Hold>,
-    /// The number of the shard's replicas in the zone of the best one.
+    /// The number of the shard's replicas in the zone of the best node.
     pub(super) replicas_in_zone: usize,
+}
+
+impl Targets {
+    /// The node with the most free disk space that is below its limit of incoming replicas.
+    pub(super) fn best(self) -> Result<NodeId, Hold> {
+        self.best
+    }
 }
 
 /// Orders nodes for a new replica, the best first.
@@ -32,7 +40,7 @@ struct Rank {
 
 /// The best nodes for a replica, given the nodes that keep theirs.
 fn targets(draft: &Draft<'_>, shard: &ShardView, kept: &[NodeId]) -> Result<Targets, Hold> {
-    select(draft, shard, kept, |forecast| exclusion(draft, shard, forecast))
+    voter_targets(draft, shard, kept, |forecast| exclusion(draft, shard, forecast))
 }
 
 /// As [`targets`], without nodes whose disks could become low. The replica would have to leave them again.
@@ -41,9 +49,10 @@ pub(super) fn targets_with_spare_space(
     shard: &ShardView,
     kept: &[NodeId],
 ) -> Result<Targets, Hold> {
-    select(draft, shard, kept, |forecast| exclusion_with_spare_space(draft, shard, forecast))
+    voter_targets(draft, shard, kept, |forecast| exclusion_with_spare_space(draft, shard, forecast))
 }
 
+/// As `exclusion`, but also excludes a node whose disk could become low.
 pub(super) fn exclusion_with_spare_space(
     draft: &Draft<'_>,
     shard: &ShardView,
@@ -55,19 +64,20 @@ pub(super) fn exclusion_with_spare_space(
     }
 }
 
-fn select(
+/// The best node for a voter. If all nodes are excluded, the error has the reason for each.
+fn voter_targets(
     draft: &Draft<'_>,
     shard: &ShardView,
     kept: &[NodeId],
     exclusion: impl Fn(&Forecast<'_>) -> Option<Excluded>,
 ) -> Result<Targets, Hold> {
-    choose(draft, shard, kept, ReplicaKind::Voter, |forecast| exclusion(forecast).is_none()).ok_or_else(
-        || {
-            Hold::NoNode(
-                draft.forecasts.iter().filter_map(|(node, it)| Some((*node, exclusion(it)?))).collect(),
-            )
-        },
-    )
+    let is_suitable = |forecast: &Forecast<'_>| exclusion(forecast).is_none();
+    if let Some(targets) = choose(draft, shard, kept, ReplicaKind::Voter, is_suitable) {
+        return Ok(targets);
+    }
+
+    let reasons = draft.forecasts.iter().filter_map(|(node, forecast)| Some((*node, exclusion(forecast)?)));
+    Err(Hold::NoNode(reasons.collect()))
 }
 
 /// As [`targets`], for an urgent replica: if no other node is suitable, nodes are accepted that are slow,
@@ -85,27 +95,38 @@ pub(super) fn targets_with_fallback(
         ) => refusal(draft, shard, forecast).is_none(),
         Some(_) | None => false,
     };
+
     targets(draft, shard, kept)
         .or_else(|hold| choose(draft, shard, kept, ReplicaKind::Voter, is_last_resort).ok_or(hold))
 }
 
-/// The best nodes with a label for a read replica, given the nodes of the others. The error has the reason for each further
-/// node with the label.
+/// The best node with `label` for a read replica. `kept` are the nodes that keep their read replicas. The error says
+/// why each other node with the label is excluded.
 pub(super) fn read_targets(
     draft: &Draft<'_>,
     shard: &ShardView,
     label: &Label,
     kept: &[NodeId],
 ) -> Result<Targets, Vec<(NodeId, Excluded)>> {
-    let is_meant = |it: &Forecast<'_>| label.is_on(&it.node.labels) && !kept.contains(&it.node.id);
-    let is_suitable = |it: &Forecast<'_>| is_meant(it) && read_exclusion(draft, shard, it).is_none();
+    let is_candidate =
+        |forecast: &Forecast<'_>| label.is_on(&forecast.node.labels) && !kept.contains(&forecast.node.id);
+    let is_suitable =
+        |forecast: &Forecast<'_>| is_candidate(forecast) && read_exclusion(draft, shard, forecast).is_none();
+    let is_fit_and_suitable =
+        |forecast: &Forecast<'_>| forecast.fitness(shard).is_ok() && is_suitable(forecast);
 
-    let kind = ReplicaKind::ReadReplica;
-    let healthy = choose(draft, shard, kept, kind, |it| it.fitness(shard).is_ok() && is_suitable(it));
-    healthy.or_else(|| choose(draft, shard, kept, kind, is_suitable)).ok_or_else(|| {
-        let meant = draft.forecasts.values().filter(|it| is_meant(it));
-        meant.filter_map(|it| Some((it.node.id, read_exclusion(draft, shard, it)?))).collect()
-    })
+    if let Some(targets) = choose(draft, shard, kept, ReplicaKind::ReadReplica, is_fit_and_suitable) {
+        return Ok(targets);
+    }
+    // The last resort is a node that is slow or has a wrong clock.
+    if let Some(targets) = choose(draft, shard, kept, ReplicaKind::ReadReplica, is_suitable) {
+        return Ok(targets);
+    }
+
+    let candidates = draft.forecasts.values().filter(|forecast| is_candidate(forecast));
+    let reasons =
+        candidates.filter_map(|forecast| Some((forecast.node.id, read_exclusion(draft, shard, forecast)?)));
+    Err(reasons.collect())
 }
 
 /// Why a node with the right label does not get a read replica of the shard.
@@ -115,12 +136,19 @@ pub(super) fn read_exclusion(
     forecast: &Forecast<'_>,
 ) -> Option<Excluded> {
     let node = forecast.node.id;
-    match usability(shard, forecast) {
-        _ if shard.descriptor.replica_on(node).is_some() => Some(Excluded::HasReplica),
-        Err(unfit) => Some(Excluded::Unfit(unfit)),
-        Ok(()) if shard.rejected_by.contains(&node) => Some(Excluded::NotAccepted),
-        Ok(()) => (!draft.has_disk_space(forecast, shard)).then_some(Excluded::DiskFull),
+    if shard.descriptor.replica_on(node).is_some() {
+        return Some(Excluded::HasReplica);
     }
+    if let Err(unfit) = usability(shard, forecast) {
+        return Some(Excluded::Unfit(unfit));
+    }
+    if shard.rejected_by.contains(&node) {
+        return Some(Excluded::NotAccepted);
+    }
+    if !draft.has_disk_space(forecast, shard) {
+        return Some(Excluded::DiskFull);
+    }
+    None
 }
 
 /// A read replica whose node could have a voter instead.
@@ -131,7 +159,7 @@ pub(super) fn replaceable_read_replica(draft: &Draft<'_>, shard: &ShardView) -> 
     shard.descriptor.read_replicas().find(|replica| draft.forecasts.get(&replica.node).is_some_and(may_vote))
 }
 
-/// The fitness of a node, if it may be slow or have a wrong clock.
+/// The fitness of a node, ignoring slowness and a wrong clock.
 fn usability(shard: &ShardView, forecast: &Forecast<'_>) -> Result<(), Unfit> {
     match forecast.fitness(shard) {
         Err(Unfit::Health(Health::Slow | Health::WrongClock)) => Ok(()),
@@ -139,8 +167,8 @@ fn usability(shard: &ShardView, forecast: &Forecast<'_>) -> Result<(), Unfit> {
     }
 }
 
-/// The suitable node with the best rank, and the first of equal ones. This runs for each shard of a lost zone, so the rank, which
-/// costs less, is compared first.
+/// The suitable node with the best rank; the first one wins a tie. This runs for each shard of a lost zone, so it
+/// compares the rank before it calls `is_suitable`, which costs more.
 fn choose(
     draft: &Draft<'_>,
     shard: &ShardView,
@@ -151,8 +179,8 @@ fn choose(
     let crowding = draft.crowding(shard, kept.iter().copied());
     let mut best: Option<(Rank, &Forecast<'_>)> = None;
     for forecast in draft.forecasts.values().filter(|forecast| usability(shard, forecast).is_ok()) {
-        let is_open = draft.check_arrivals_at(forecast, kind).is_ok();
-        let share = if is_open { forecast.share(forecast.bytes) } else { f64::INFINITY };
+        let can_receive = draft.check_arrivals_at(forecast, kind).is_ok();
+        let share = if can_receive { forecast.share(forecast.bytes) } else { f64::INFINITY };
         let rank = Rank { replicas_in_zone: crowding.at(forecast.index), share };
         if best.is_none_or(|(best, _)| rank < best) && is_suitable(forecast) {
             best = Some((rank, forecast));
@@ -164,20 +192,18 @@ fn choose(
     Some(Targets { best, replicas_in_zone: rank.replicas_in_zone })
 }
 
-impl Targets {
-    /// The node with the most free disk space that is below its limit of incoming replicas.
-    pub(super) fn best(self) -> Result<NodeId, Hold> {
-        self.best
-    }
-}
-
 /// Why a node does not get a replica of the shard.
 pub(super) fn exclusion(draft: &Draft<'_>, shard: &ShardView, forecast: &Forecast<'_>) -> Option<Excluded> {
     if let Some(replica) = shard.descriptor.replica_on(forecast.node.id) {
-        // A read replica alone would give way to a voter.
-        let other_reason = replica.id.is_read_replica().then(|| refusal(draft, shard, forecast)).flatten();
-        return Some(other_reason.unwrap_or(Excluded::HasReplica));
+        // A read replica would give way to a voter, so report any other reason first.
+        if replica.id.is_read_replica()
+            && let Some(excluded) = refusal(draft, shard, forecast)
+        {
+            return Some(excluded);
+        }
+        return Some(Excluded::HasReplica);
     }
+
     if let Err(unfit) = forecast.fitness(shard) {
         return Some(Excluded::Unfit(unfit));
     }
@@ -195,7 +221,10 @@ fn refusal(draft: &Draft<'_>, shard: &ShardView, forecast: &Forecast<'_>) -> Opt
     if let Some(excluded) = Excluded::by_labels(draft.rule(shard), &forecast.node.labels) {
         return Some(excluded);
     }
-    (!draft.has_disk_space(forecast, shard)).then_some(Excluded::DiskFull)
+    if !draft.has_disk_space(forecast, shard) {
+        return Some(Excluded::DiskFull);
+    }
+    None
 }
 
 /// A move for balance must not put more voters into one zone.
@@ -222,6 +251,7 @@ pub(super) fn replicas_in_zone(draft: &Draft<'_>, rule: &Rule, nodes: &[NodeId],
     let Some(own) = zone(node) else {
         return 0;
     };
+
     let others = nodes.iter().filter(|other| **other != node);
     others.filter(|other| zone(**other) == Some(own)).count()
 }
