@@ -1,5 +1,15 @@
 //! Applies committed entries. Pure.
 //!
+//! `machine.rs` passes the entries to an `Applier`, which does this for each of them:
+//!
+//! 1. Advances the applied position.
+//! 2. Rejects a command if the shard is frozen or the timestamp is stale.
+//! 3. Records the command's timestamps as used, and raises the floors.
+//! 4. Applies the command: see `apply_write.rs`, `apply_transaction.rs`, `split.rs` and `apply_merge.rs`.
+//! 5. Adds the effects to the rolling hash.
+//!
+//! `machine.rs` then takes the changes and writes them to the engine as one batch.
+//!
 //! The result depends only on the row, the keys above the floors and the entry. Versions below the floors
 //! have no influence, because replicas collect them at different times.
 //!
@@ -218,12 +228,12 @@ impl<'e> Applier<'e> {
     /// this replica has it.
     fn advance_position(&mut self, position: Position) -> Result<(), MachineError> {
         let last = self.row.applied.position.replace(position);
-        match last {
-            Some(last) if position.index != last.index + 1 => {
-                Err(MachineError(format!("entry {position} does not follow the applied entry {last}")))
-            }
-            _ => Ok(()),
+        if let Some(last) = last
+            && position.index != last.index + 1
+        {
+            return Err(MachineError(format!("entry {position} does not follow the applied entry {last}")));
         }
+        Ok(())
     }
 
     fn apply_command(&mut self, command: &Command, term: u64) -> Result<Answer, MachineError> {
@@ -231,42 +241,39 @@ impl<'e> Applier<'e> {
             return Ok(answer);
         }
 
-        let header = command.header;
-        let is_stale = self.is_stale(command, term);
-        if !is_stale {
-            self.use_timestamps(command, term);
+        if self.is_stale(command, term) {
+            return Ok(answer_to_stale(&command.body));
         }
 
+        self.use_timestamps(command, term);
+
+        let header = command.header;
+        let has_same_bounds = header.epoch.bounds == self.row.descriptor.epoch.bounds;
         match &command.body {
-            Body::Writes(writes) if is_stale => Ok(answer_all(writes, WriteOutcome::StaleTimestamp)),
-            Body::Writes(writes) if header.epoch.bounds != self.row.descriptor.epoch.bounds => {
-                Ok(answer_all(writes, WriteOutcome::StaleEpoch))
-            }
+            Body::Writes(writes) if !has_same_bounds => Ok(answer_all(writes, WriteOutcome::StaleEpoch)),
             Body::Writes(writes) => {
-                let numbered = (0..).zip(writes);
-                let outcomes = numbered
-                    .map(|(number, write)| self.write_or_quarantine(write, header.timestamp.plus(number)));
-                Ok(Answer::Writes(outcomes.collect()))
-            }
-            Body::Steps(steps) if is_stale => {
-                Ok(Answer::Steps(vec![StepOutcome::StaleTimestamp; steps.len()]))
+                let mut outcomes = Vec::with_capacity(writes.len());
+                for (number, write) in (0..).zip(writes) {
+                    outcomes.push(self.write_or_quarantine(write, header.timestamp.plus(number)));
+                }
+                Ok(Answer::Writes(outcomes))
             }
             Body::Steps(steps) => {
-                let numbered = (0..).zip(steps);
-                let outcomes =
-                    numbered.map(|(number, step)| self.step(step, header.timestamp.plus(number), term));
-                Ok(Answer::Steps(outcomes.collect()))
+                let mut outcomes = Vec::with_capacity(steps.len());
+                for (number, step) in (0..).zip(steps) {
+                    outcomes.push(self.step_or_quarantine(step, header.timestamp.plus(number), term));
+                }
+                Ok(Answer::Steps(outcomes))
             }
-            Body::Split(_) if is_stale => Ok(Answer::Split(SplitOutcome::StaleTimestamp)),
             Body::Split(split) => self.apply_split(split, header.epoch).map(Answer::Split),
-            Body::Merge(_) if is_stale => Ok(Answer::Merge(MergeOutcome::StaleTimestamp)),
-            Body::Merge(step) => self.merge(step, header).map(Answer::Merge),
+            Body::Merge(step) => self.apply_merge(step, header).map(Answer::Merge),
             Body::CorrectSize(correction) => {
-                if !is_stale && header.epoch.bounds == self.row.descriptor.epoch.bounds {
+                if has_same_bounds {
                     self.row.size = self.row.size.with(correction.measured).without(correction.recorded);
                 }
                 Ok(Answer::Writes(Vec::new()))
             }
+            // `use_timestamps` has added the hold.
             Body::HoldHistory(_) => Ok(Answer::Writes(Vec::new())),
         }
     }
@@ -317,7 +324,8 @@ impl<'e> Applier<'e> {
         let whole = std::mem::replace(&mut self.row, halves.left);
         let split_child = self.create_child(halves.child, &halves.right)?;
         if !is_injected("range-intent-not-cut") {
-            self.cut_ranges(&whole, split_child.seeded.map(|_| &halves.right))?;
+            let seeded_right = if split_child.seeded.is_some() { Some(&halves.right) } else { None };
+            self.cut_ranges(&whole, seeded_right)?;
         }
 
         for slot_range in &split_child.unused {
@@ -346,6 +354,17 @@ impl<'e> Applier<'e> {
 
         self.overlay.put(engine_key, right.encode());
         Ok(SplitChild { seeded: Some(child), unused: Vec::new() })
+    }
+}
+
+/// Rejects a command whose timestamps were already used or closed.
+fn answer_to_stale(body: &Body) -> Answer {
+    match body {
+        Body::Writes(writes) => answer_all(writes, WriteOutcome::StaleTimestamp),
+        Body::Steps(steps) => Answer::Steps(vec![StepOutcome::StaleTimestamp; steps.len()]),
+        Body::Split(_) => Answer::Split(SplitOutcome::StaleTimestamp),
+        Body::Merge(_) => Answer::Merge(MergeOutcome::StaleTimestamp),
+        Body::CorrectSize(_) | Body::HoldHistory(_) => Answer::Writes(Vec::new()),
     }
 }
 

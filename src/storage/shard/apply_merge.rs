@@ -1,4 +1,4 @@
-//! Applies the entries of a merge. Pure.
+//! Applies the entries of a merge. Pure. `merge.rs` describes the protocol and checks the steps.
 //!
 //! A frozen shard rejects commands before it uses anything from them, including their timestamps.
 //!
@@ -9,7 +9,7 @@ use quorate_base::codec::layout;
 use quorate_base::injected::is_injected;
 use quorate_base::types::log::{LogEntry, Payload};
 use quorate_base::types::request::WriteOutcome;
-use quorate_base::types::shard::MergeAttempt;
+use quorate_base::types::shard::{Epoch, MergeAttempt};
 use quorate_base::types::transaction::StepOutcome;
 use quorate_base::types::{ReplicaId, Timestamp};
 
@@ -36,7 +36,9 @@ pub(super) struct AbsorbedReplica {
 
 /// The right neighbour's replica on this node.
 enum RightReplica {
-    Ready(ReplicaId, Box<Row>, Frozen),
+    /// The replica has applied the freeze and is stopped.
+    Ready { replica: ReplicaId, row: Box<Row>, frozen: Frozen },
+    /// The replica is absent, still running, or has not applied the freeze yet.
     Missing(Prerequisite),
 }
 
@@ -54,14 +56,16 @@ impl Applier<'_> {
         let Body::Merge(MergeStep::Absorb(absorb)) = &command.body else {
             return Ok(None);
         };
+
         let is_refused = self.row.frozen().is_some()
             || self.is_stale(&command, entry.position.term)
             || merge::check_absorb(&self.row, absorb, command.header.timestamp).is_err();
         if is_refused {
             return Ok(None);
         }
+
         match self.right_replica(absorb)? {
-            RightReplica::Ready(..) => Ok(None),
+            RightReplica::Ready { .. } => Ok(None),
             RightReplica::Missing(need) => Ok(Some(need)),
         }
     }
@@ -69,56 +73,72 @@ impl Applier<'_> {
     /// The answer of a frozen shard. `None` for the command that ends the freeze.
     pub(super) fn answer_while_frozen(&self, body: &Body) -> Option<Answer> {
         let frozen = self.row.frozen()?;
-        let outcome = match body {
-            Body::Writes(_) if is_injected("write-while-frozen") => return None,
-            Body::Writes(writes) => return Some(answer_all(writes, WriteOutcome::Frozen)),
-            Body::Steps(steps) => return Some(Answer::Steps(vec![StepOutcome::Frozen; steps.len()])),
-            Body::Split(_) => return Some(Answer::Split(SplitOutcome::Merging)),
-            Body::Merge(MergeStep::Unfreeze(unfreeze)) if ends_freeze(frozen, unfreeze) => return None,
-            Body::Merge(MergeStep::Freeze(attempt)) if *attempt == frozen.attempt => {
-                merge::frozen(&self.row, frozen)
+        match body {
+            Body::Writes(_) if is_injected("write-while-frozen") => None,
+            Body::Writes(writes) => Some(answer_all(writes, WriteOutcome::Frozen)),
+            Body::Steps(steps) => Some(Answer::Steps(vec![StepOutcome::Frozen; steps.len()])),
+            Body::Split(_) => Some(Answer::Split(SplitOutcome::Merging)),
+            Body::Merge(MergeStep::Unfreeze(unfreeze)) if ends_freeze(frozen, unfreeze) => None,
+            Body::Merge(step) => Some(Answer::Merge(self.merge_outcome_while_frozen(step, frozen))),
+            Body::CorrectSize(_) | Body::HoldHistory(_) => Some(Answer::Writes(Vec::new())),
+        }
+    }
+
+    /// The outcome of a merge step that does not end the freeze.
+    fn merge_outcome_while_frozen(&self, step: &MergeStep, frozen: &Frozen) -> MergeOutcome {
+        match step {
+            MergeStep::Freeze(attempt) if *attempt == frozen.attempt => {
+                merge::frozen_outcome(&self.row, frozen)
             }
-            Body::Merge(MergeStep::Freeze(attempt)) if *attempt < frozen.attempt => MergeOutcome::Settled,
-            Body::CorrectSize(_) | Body::HoldHistory(_) => return Some(Answer::Writes(Vec::new())),
-            Body::Merge(MergeStep::Freeze(_) | MergeStep::Prepare(_)) => MergeOutcome::Merging,
-            Body::Merge(MergeStep::Absorb(_) | MergeStep::Cancel(_) | MergeStep::Unfreeze(_)) => {
-                MergeOutcome::Settled
-            }
-        };
-        Some(Answer::Merge(outcome))
+            MergeStep::Freeze(attempt) if *attempt < frozen.attempt => MergeOutcome::Settled,
+            MergeStep::Freeze(_) | MergeStep::Prepare(_) => MergeOutcome::Merging,
+            MergeStep::Absorb(_) | MergeStep::Cancel(_) | MergeStep::Unfreeze(_) => MergeOutcome::Settled,
+        }
     }
 
     /// Applies a merge step. Its timestamp is already recorded as used.
-    pub(super) fn merge(&mut self, step: &MergeStep, header: Header) -> Result<MergeOutcome, MachineError> {
+    pub(super) fn apply_merge(
+        &mut self,
+        step: &MergeStep,
+        header: Header,
+    ) -> Result<MergeOutcome, MachineError> {
         let membership = Membership::decode(&self.row.applied.membership)?;
-        let outcome = match step {
-            MergeStep::Prepare(Prepare { right, removable }) => {
-                // These shards can be forgotten, whatever the result of this merge is.
-                let absorbed = &mut self.row.merge.absorbed;
-                absorbed.retain(|shard| !removable.contains(shard));
-                let prepared = merge::prepare(&self.row, &membership, right, header.epoch);
-                prepared.map(|prepared| {
-                    self.row.merge.role = MergeRole::Left(prepared);
-                    let attempt = prepared.attempt;
-                    MergeOutcome::Prepared { attempt }
-                })
-            }
-            MergeStep::Freeze(attempt) => {
-                let frozen = merge::freeze(&self.row, &membership, *attempt, header.epoch);
-                frozen.map(|frozen| {
-                    self.row.merge.role = MergeRole::Right(frozen);
-                    self.row.merge.last_attempt = Some(*attempt);
-                    merge::frozen(&self.row, &frozen)
-                })
-            }
-            MergeStep::Absorb(absorb) => match merge::check_absorb(&self.row, absorb, header.timestamp) {
-                Ok(()) => return self.absorb(absorb),
-                Err(rejected) => Err(rejected),
-            },
+        match step {
+            MergeStep::Prepare(prepare) => Ok(self.prepare_merge(prepare, &membership, header.epoch)),
+            MergeStep::Freeze(attempt) => Ok(self.freeze(*attempt, &membership, header.epoch)),
+            MergeStep::Absorb(absorb) => self.absorb(absorb, header.timestamp),
             MergeStep::Cancel(attempt) => Ok(self.cancel(attempt)),
             MergeStep::Unfreeze(unfreeze) => Ok(self.unfreeze(unfreeze)),
-        };
-        Ok(outcome.unwrap_or_else(|rejected| *rejected))
+        }
+    }
+
+    fn prepare_merge(
+        &mut self,
+        prepare: &Prepare,
+        membership: &Membership,
+        planned_at: Epoch,
+    ) -> MergeOutcome {
+        // The removable shards have no replicas left, so forget them even if this merge is rejected.
+        self.row.merge.absorbed.retain(|shard| !prepare.removable.contains(shard));
+
+        match merge::prepare(&self.row, membership, &prepare.right, planned_at) {
+            Ok(prepared) => {
+                self.row.merge.role = MergeRole::Left(prepared);
+                MergeOutcome::Prepared { attempt: prepared.attempt }
+            }
+            Err(rejected) => *rejected,
+        }
+    }
+
+    fn freeze(&mut self, attempt: MergeAttempt, membership: &Membership, planned_at: Epoch) -> MergeOutcome {
+        match merge::freeze(&self.row, membership, attempt, planned_at) {
+            Ok(frozen) => {
+                self.row.merge.role = MergeRole::Right(frozen);
+                self.row.merge.last_attempt = Some(attempt);
+                merge::frozen_outcome(&self.row, &frozen)
+            }
+            Err(rejected) => *rejected,
+        }
     }
 
     fn cancel(&mut self, attempt: &MergeAttempt) -> MergeOutcome {
@@ -149,20 +169,26 @@ impl Applier<'_> {
         }
     }
 
-    fn absorb(&mut self, absorb: &Absorb) -> Result<MergeOutcome, MachineError> {
+    fn absorb(&mut self, absorb: &Absorb, timestamp: Timestamp) -> Result<MergeOutcome, MachineError> {
+        if let Err(rejected) = merge::check_absorb(&self.row, absorb, timestamp) {
+            return Ok(*rejected);
+        }
         let (ended, right, frozen) = match self.right_replica(absorb)? {
-            RightReplica::Ready(ended, right, frozen) => (ended, right, frozen),
+            RightReplica::Ready { replica, row, frozen } => (replica, row, frozen),
             RightReplica::Missing(need) => {
                 return Err(MachineError(format!("a merge was applied without {need}")));
             }
         };
+
         self.row = merge::merged(&self.row, &right, &frozen);
         self.row.undecided = Undecided::load(&self.overlay, &self.row.slot_ranges)?;
+
         self.overlay.delete(layout::row(ended));
         // The mark stays until the log records that the replica has ended, as after `destroy`.
         self.overlay.put(layout::destroyed_replica(ended), Vec::new());
         let is_quarantined = self.take_quarantine(ended)?;
         self.absorbed = Some(AbsorbedReplica { ended, last_timestamp: right.last_timestamp, is_quarantined });
+
         let left = self.row.descriptor.clone();
         Ok(MergeOutcome::Absorbed { left })
     }
@@ -173,6 +199,7 @@ impl Applier<'_> {
         if self.overlay.get(&mark)?.is_none() {
             return Ok(false);
         }
+
         let (engine_key, mark_here) =
             quarantine::entry(Quarantined { replica: self.replica, shard: self.row.descriptor.id });
         self.overlay.delete(mark);
@@ -185,31 +212,28 @@ impl Applier<'_> {
     fn right_replica(&self, absorb: &Absorb) -> Result<RightReplica, MachineError> {
         let membership = Membership::decode(&self.row.applied.membership)?;
         let node = membership.nodes.get(&self.replica);
-        let mut replicas = absorb.right.replicas.iter();
-        let here = replicas.find(|it| Some(&it.node) == node).map(|it| it.id);
-        let needed = || {
-            Ok(RightReplica::Missing(Prerequisite {
-                shard: absorb.right.id,
-                replica: here,
-                position: absorb.frozen,
-            }))
-        };
-        let Some(replica) = here else {
-            return needed();
+        let on_this_node = absorb.right.replicas.iter().find(|replica| Some(&replica.node) == node);
+        let local_replica = on_this_node.map(|replica| replica.id);
+        let prerequisite =
+            Prerequisite { shard: absorb.right.id, replica: local_replica, position: absorb.frozen };
+
+        let Some(replica) = local_replica else {
+            return Ok(RightReplica::Missing(prerequisite));
         };
         let Some(row) = self.overlay.get(&layout::row(replica))? else {
-            return needed();
+            return Ok(RightReplica::Missing(prerequisite));
         };
+
         let row = Row::decode(&row)?;
         match row.frozen() {
             Some(frozen) if is_frozen_for(frozen, absorb) => {
                 if !self.other_replicas.is_stopped(replica) {
-                    return needed();
+                    return Ok(RightReplica::Missing(prerequisite));
                 }
                 let frozen = *frozen;
-                Ok(RightReplica::Ready(replica, Box::new(row), frozen))
+                Ok(RightReplica::Ready { replica, row: Box::new(row), frozen })
             }
-            _ if row.applied.position < Some(absorb.frozen) => needed(),
+            _ if row.applied.position < Some(absorb.frozen) => Ok(RightReplica::Missing(prerequisite)),
             // The replica was unfrozen, so the left shard must have cancelled this attempt.
             Some(_) | None => Err(MachineError(format!(
                 "{} is to be absorbed at {}, but {replica} was unfrozen",

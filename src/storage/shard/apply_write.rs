@@ -1,5 +1,12 @@
 //! Applies writes. Pure.
 //!
+//! `apply.rs` passes each write with its timestamp. A write of keys takes these steps:
+//!
+//! 1. Return the previous outcome if the request is a repeat.
+//! 2. Check that the shard has all keys, that no intent blocks them, and that the conditions hold.
+//! 3. Read the current versions and compute the new values.
+//! 4. Store the new versions, and the outcome if necessary.
+//!
 //! A write is applied once. If it made a version at its first key, a repeat is recognized by that version.
 //! Any other final outcome is stored under the first key. Both are kept for the retry window, and a repeat of
 //! an older request is rejected as `TooLateToKnow`.
@@ -34,20 +41,20 @@ const DELETE_RANGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 impl Applier<'_> {
     /// Skips a write that finds an undecodable record. Neither this replica nor its node stops.
     pub(super) fn write_or_quarantine(&mut self, write: &Write, timestamp: Timestamp) -> WriteOutcome {
-        self.write(write, timestamp).unwrap_or_else(|why| {
-            self.unreadable = Some(why);
-            WriteOutcome::Unreadable
-        })
+        match self.write(write, timestamp) {
+            Ok(outcome) => outcome,
+            Err(why) => {
+                self.unreadable = Some(why);
+                WriteOutcome::Unreadable
+            }
+        }
     }
 
     fn write(&mut self, write: &Write, timestamp: Timestamp) -> Result<WriteOutcome, MachineError> {
-        let requested_at = Timestamp::from_wall(write.id.wall_ms());
-        // [`Applier::previous_outcome`] looks for a repeat among versions above the request's time, so the
-        // version must be above it.
-        if requested_at >= timestamp {
-            let ahead_ms = requested_at.wall_ms() - timestamp.wall_ms();
-            return Ok(WriteOutcome::ClockAhead { wait_ms: ahead_ms + 1 });
+        if let Some(rejected) = clock_ahead(write.id, timestamp) {
+            return Ok(rejected);
         }
+
         match &write.kind {
             WriteKind::Keys { conditions, operations } => {
                 self.write_keys(write.id, timestamp, conditions, operations)
@@ -73,27 +80,31 @@ impl Applier<'_> {
         if self.row.slot_of(first_key).is_none() {
             return Ok(WriteOutcome::StaleEpoch);
         }
+
         let first = self.current(first_key)?;
         if let Some(previous_outcome) = self.previous_outcome(id, first_key, Some(&first))? {
             return Ok(previous_outcome);
         }
-        let operated = operations.iter().map(Mutation::key);
-        if let Some(key) = self.first_key_outside(operated.chain(conditions.iter().map(Condition::key))) {
+
+        let changed_keys = || operations.iter().map(Mutation::key);
+        let checked_keys = || conditions.iter().map(Condition::key);
+        if let Some(key) = self.first_key_outside(changed_keys().chain(checked_keys())) {
             // Store the outcome: after a merge of the two shards a delayed repeat would otherwise succeed.
             return self.store_outcome(id, first_key, timestamp, WriteOutcome::Spanning { key });
         }
-        let (operated, checked) =
-            (operations.iter().map(Mutation::key), conditions.iter().map(Condition::key));
-        if self.row.undecided.blocks(operated, checked, None) {
+        if self.row.undecided.blocks(changed_keys(), checked_keys(), None) {
             return Ok(WriteOutcome::Blocked);
         }
+
         let numbered = (0..).zip(conditions);
         if let Some(failed) = self.failed_condition(numbered, Some((first_key, &first)))? {
             return self.store_outcome(id, first_key, timestamp, failed.into());
         }
-        self.operate(id, timestamp, operations, first, ChangesElsewhere::default())
+
+        self.apply_operations(id, timestamp, operations, first, ChangesElsewhere::default())
     }
 
+    /// Answers a write that has no operations.
     fn check_only(&self, conditions: &[Condition]) -> Result<WriteOutcome, MachineError> {
         let keys = || conditions.iter().map(Condition::key);
         if keys().next().is_some_and(|first| self.row.slot_of(first).is_none()) {
@@ -105,6 +116,7 @@ impl Applier<'_> {
         if self.row.undecided.blocks([], keys(), None) {
             return Ok(WriteOutcome::Blocked);
         }
+
         let failed = self.failed_condition((0..).zip(conditions), None)?;
         Ok(failed.map_or(done(Timestamp::ZERO, 0), WriteOutcome::from))
     }
@@ -113,7 +125,9 @@ impl Applier<'_> {
         keys.find(|key| self.row.slot_of(key).is_none()).cloned()
     }
 
-    pub(super) fn operate<'k>(
+    /// Applies the operations of a write whose conditions hold. `operations` must not be empty, and `first` is
+    /// the current version of its first key.
+    pub(super) fn apply_operations<'k>(
         &mut self,
         id: RequestId,
         timestamp: Timestamp,
@@ -123,52 +137,63 @@ impl Applier<'_> {
     ) -> Result<WriteOutcome, MachineError> {
         let author = Author { timestamp, command: timestamp, request: id };
         let first_key = operations[0].key();
-        let changes = match self.look_up(last_operation_per_key(operations), (first_key, first), timestamp)? {
-            Ok(changes) => changes,
-            Err((key, reason)) => {
-                let refused = WriteOutcome::NoSum { key: key.clone(), reason };
-                return self.store_outcome(id, first_key, timestamp, refused);
-            }
-        };
-        let ChangesElsewhere { mut deleted, has_versions: mut has_changed } = elsewhere;
-        // The outcome that a repeat will derive from the version at the first key.
-        let mut outcome_from_version = None;
-        for KeyChange { key, current, size, value, ttl } in changes {
-            let removed = match value {
-                Some(value) => {
-                    let new = Size::of(key, value.len() as u64);
-                    self.count_replaced(size);
-                    self.row.size = self.row.size.with(new);
-                    current.put(&mut self.overlay, author, &value, ttl);
-                    0
-                }
-                None if current.version() == Timestamp::ZERO => continue,
-                None => {
-                    self.count_replaced(size);
-                    current.delete(&mut self.overlay, author);
-                    1
+        let changes =
+            match self.plan_changes(last_operation_per_key(operations), first_key, first, timestamp)? {
+                Ok(changes) => changes,
+                Err((key, reason)) => {
+                    let refused = WriteOutcome::NoSum { key: key.clone(), reason };
+                    return self.store_outcome(id, first_key, timestamp, refused);
                 }
             };
-            deleted += removed;
-            has_changed = true;
-            self.note_version(NewVersion { key: key.clone(), version: timestamp, ttl });
-            if key == first_key {
-                outcome_from_version = Some(done(timestamp, removed));
+
+        let mut deleted = elsewhere.deleted;
+        let mut has_versions = elsewhere.has_versions;
+        // The outcome that a repeat will derive from the version at the first key.
+        let mut outcome_from_version = None;
+        for change in changes {
+            let is_deletion = change.value.is_none();
+            if is_deletion && change.current.version() == Timestamp::ZERO {
+                continue;
             }
+
+            deleted += u32::from(is_deletion);
+            has_versions = true;
+            if change.key == first_key {
+                outcome_from_version = Some(done(timestamp, u32::from(is_deletion)));
+            }
+            self.store_version(change, author);
         }
-        let outcome = done(if has_changed { timestamp } else { Timestamp::ZERO }, deleted);
+
+        let version = if has_versions { timestamp } else { Timestamp::ZERO };
+        let outcome = done(version, deleted);
         if outcome_from_version.as_ref() == Some(&outcome) {
             return Ok(outcome);
         }
         self.store_outcome(id, first_key, timestamp, outcome)
     }
 
+    /// Stores the new value or a tombstone, and updates the shard's size.
+    fn store_version(&mut self, change: KeyChange<'_>, author: Author) {
+        let KeyChange { key, current, size, value, ttl } = change;
+        self.count_replaced(size);
+        match value {
+            Some(value) => {
+                self.row.size = self.row.size.with(Size::of(key, value.len() as u64));
+                current.put(&mut self.overlay, author, &value, ttl);
+            }
+            None => current.delete(&mut self.overlay, author),
+        }
+        self.note_version(NewVersion { key: key.clone(), version: author.timestamp, ttl });
+    }
+
     /// Reads the current version of every key and computes the next one before the first change, so that an error
     /// does not leave half a write. `first` is the version at `first_key`, which is known already.
-    fn look_up<'k>(
+    /// The inner error names a key whose addition is refused.
+    fn plan_changes<'k>(
         &self,
         operations: Vec<&'k Mutation>,
-        (first_key, first): (&Key, Current<'k>),
+        first_key: &Key,
+        first: Current<'k>,
         timestamp: Timestamp,
     ) -> Result<Result<Vec<KeyChange<'k>>, (&'k Key, NoSum)>, MachineError> {
         let mut first = Some(first);
@@ -179,6 +204,7 @@ impl Applier<'_> {
                 Some(first) => first,
                 None => self.current(key)?,
             };
+
             let (value, ttl) = match operation {
                 Mutation::Put { value, .. } => (Some(value.clone()), None),
                 Mutation::PutWithTtl { value, ttl, .. } => (Some(value.clone()), Some(*ttl)),
@@ -188,8 +214,8 @@ impl Applier<'_> {
                     Err(reason) => return Ok(Err((key, reason))),
                 },
                 Mutation::AddWithTtl { amount, ttl, .. } => {
-                    match self.count(key, (*amount, *ttl), timestamp)? {
-                        Ok((sum, ttl)) => (Some(sum), ttl),
+                    match self.counter_after(key, *amount, *ttl, timestamp)? {
+                        Ok(counter) => (Some(counter.value), counter.ttl),
                         Err(reason) => return Ok(Err((key, reason))),
                     }
                 }
@@ -206,23 +232,29 @@ impl Applier<'_> {
         Ok(sum.map(|sum| Value::from(sum.to_string())))
     }
 
-    /// The value and the time to live of a counter after an addition at `now`. A counter whose time is over begins again:
-    /// the leader deletes only a version that has not changed, so it would never delete a busy counter.
-    pub(super) fn count(
+    /// A counter after an addition at `now`. An expired counter begins again: the leader deletes only a version
+    /// that has not changed, so it would never delete a busy counter.
+    pub(super) fn counter_after(
         &self,
         key: &Key,
-        (amount, ttl): (i64, Ttl),
+        amount: i64,
+        ttl: Ttl,
         now: Timestamp,
-    ) -> Result<Result<(Value, Option<Ttl>), NoSum>, MachineError> {
+    ) -> Result<Result<Counter, NoSum>, MachineError> {
         let current = self.current(key)?;
-        let rest = current.ttl().map(|ttl| ttl.rest(current.version(), now));
-        let is_new = current.version() == Timestamp::ZERO || rest == Some(None);
-        Ok(self.sum(key, amount)?.map(|sum| match is_new {
-            true => (Value::from(amount.to_string()), Some(ttl)),
-            false => (sum, rest.flatten()),
-        }))
+        let remaining_ttl = current.ttl().and_then(|ttl| ttl.rest(current.version(), now));
+        let has_expired = current.ttl().is_some() && remaining_ttl.is_none();
+        let is_new = current.version() == Timestamp::ZERO || has_expired;
+
+        let counter = match self.sum(key, amount)? {
+            Err(reason) => return Ok(Err(reason)),
+            Ok(_) if is_new => Counter { value: Value::from(amount.to_string()), ttl: Some(ttl) },
+            Ok(sum) => Counter { value: sum, ttl: remaining_ttl },
+        };
+        Ok(Ok(counter))
     }
 
+    /// Deletes the first keys of a range. The outcome tells the client where to resume.
     fn delete_range(
         &mut self,
         id: RequestId,
@@ -236,46 +268,50 @@ impl Applier<'_> {
         if let Some(previous_outcome) = self.previous_outcome(id, &range.start, None)? {
             return Ok(previous_outcome);
         }
-        let author = Author { timestamp, command: timestamp, request: id };
+
         // The deletion ends before a key that another write uses.
-        let border = self.row.undecided.first_used(range);
-        if border.as_ref() == Some(&range.start) {
+        let blocked_at = self.row.undecided.first_used(range);
+        if blocked_at.as_ref() == Some(&range.start) {
             return Ok(WriteOutcome::Blocked);
         }
-        let free = KeyRange { start: range.start.clone(), end: border.clone().or(range.end.clone()) };
+
+        let unblocked =
+            KeyRange { start: range.start.clone(), end: blocked_at.clone().or(range.end.clone()) };
         let LiveKeys { found, next, tombstones } =
-            self.live_keys(&free, limit.clamp(1, DELETE_RANGE_KEYS_MAX))?;
-        let emptied = KeyRange { start: free.start, end: next.clone().or(free.end) };
-        let resume = next.or(border);
-        // The client continues in the next shard with another write.
-        let is_complete_here = self.row.descriptor.range.covers(range);
-        let resume = resume.or_else(|| match is_complete_here {
-            true => None,
-            false => self.row.descriptor.range.end.clone(),
-        });
+            self.live_keys(&unblocked, limit.clamp(1, DELETE_RANGE_KEYS_MAX))?;
+        let emptied = KeyRange { start: unblocked.start, end: next.clone().or(unblocked.end) };
+
+        let mut resume = next.or(blocked_at);
+        if resume.is_none() && !self.row.descriptor.range.covers(range) {
+            // The client continues in the next shard with another write.
+            resume = self.row.descriptor.range.end.clone();
+        }
+
+        let author = Author { timestamp, command: timestamp, request: id };
         let deleted = u32::try_from(found.len()).unwrap_or(u32::MAX);
         let count = found.len() + tombstones;
         self.delete_found(found, author)?;
         self.gaps.add(DeletedKeys { range: emptied.intersect(&self.row.descriptor.range), count }, timestamp);
+
         let version = if deleted == 0 { Timestamp::ZERO } else { timestamp };
         let outcome = WriteOutcome::Done { version, deleted, resume };
         self.store_outcome(id, &range.start, timestamp, outcome)
     }
 
-    fn delete_found(&mut self, found: Vec<FoundKey>, author: Author) -> Result<(), MachineError> {
-        let found =
-            found.into_iter().map(|(slot, key, engine_key, record)| (key, (slot, engine_key, record)));
-        let (keys, stored): (Vec<Key>, Vec<_>) = found.unzip();
-        // As in `look_up`: read everything before the first change.
-        let looked_up = keys.iter().zip(stored).map(|(key, (slot, engine_key, record))| {
-            let current = Current::found(slot, key, engine_key, record)?;
-            Ok((current.size()?, current))
-        });
-        for (size, current) in looked_up.collect::<Result<Vec<_>, MachineError>>()? {
+    fn delete_found(&mut self, mut found: Vec<FoundKey>, author: Author) -> Result<(), MachineError> {
+        // Decode all records before the first change, so that an error does not leave half a write.
+        let mut versions = Vec::with_capacity(found.len());
+        for FoundKey { slot, key, engine_key, record } in &mut found {
+            let current =
+                Current::found(*slot, &key[..], std::mem::take(engine_key), std::mem::take(record))?;
+            versions.push((current.size()?, current));
+        }
+
+        for (size, current) in versions {
             self.count_replaced(size);
             current.delete(&mut self.overlay, author);
         }
-        for key in keys {
+        for FoundKey { key, .. } in found {
             self.note_version(NewVersion { key, version: author.timestamp, ttl: None });
         }
         Ok(())
@@ -285,7 +321,9 @@ impl Applier<'_> {
     /// towards the limits, since replicas may have collected different ones.
     fn live_keys(&self, range: &KeyRange, limit: u32) -> Result<LiveKeys, MachineError> {
         let mut found = Vec::new();
-        let (mut bytes, mut tombstones) = (0, 0);
+        let mut bytes = 0;
+        let mut tombstones = 0;
+
         for slot_range in self.row.slot_ranges_in(range) {
             let (start, end) = layout::family(slot_range.slot, Family::Newest, &slot_range.range);
             for pair in self.overlay.scan(&start, &end, false) {
@@ -294,12 +332,13 @@ impl Applier<'_> {
                     tombstones += 1;
                     continue;
                 }
+
                 let key = Key::from(KeyParts::of(&engine_key)?.key);
                 if found.len() >= limit as usize || bytes > DELETE_RANGE_BYTES_MAX {
                     return Ok(LiveKeys { found, next: Some(key), tombstones });
                 }
                 bytes += engine_key.len() + record.len();
-                found.push((slot_range.slot, key, engine_key, record));
+                found.push(FoundKey { slot: slot_range.slot, key, engine_key, record });
             }
         }
         Ok(LiveKeys { found, next: None, tombstones })
@@ -316,27 +355,34 @@ impl Applier<'_> {
         if is_injected("write-repeated") {
             return Ok(None);
         }
+
         let requested_at = Timestamp::from_wall(id.wall_ms());
         let horizon = self.row.horizon();
+
+        // A request that is newer than the last stored outcome cannot have one, which saves a read.
         if self.row.last_outcome > requested_at
             && let Some(outcome) = self.stored_outcome(id, first_key, horizon)?
         {
             return Ok(Some(outcome));
         }
+
+        // Without a stored outcome, a version at the first key shows that the request was applied.
+        let search_above = requested_at.max(horizon);
         let newest = first.and_then(Current::header);
         if let Some(newest) = newest
-            && newest.author.timestamp > requested_at.max(horizon)
+            && newest.author.timestamp > search_above
         {
             let made = if newest.author.request == id {
                 Some(newest)
             } else {
                 let slot = self.slot(first_key)?;
-                read::made_by(&self.overlay, slot, first_key, id, requested_at.max(horizon))?
+                read::made_by(&self.overlay, slot, first_key, id, search_above)?
             };
             if let Some(made) = made {
                 return Ok(Some(done(made.author.timestamp, u32::from(made.is_tombstone()))));
             }
         }
+
         if requested_at < horizon {
             let retry_window_ms = self.row.retry_window_ms;
             return Ok(Some(WriteOutcome::TooLateToKnow { retry_window_ms }));
@@ -354,10 +400,16 @@ impl Applier<'_> {
         let Some(record) = self.overlay.get(&engine_key)? else {
             return Ok(None);
         };
+
         let (timestamp, outcome) = decode_outcome(&record)?;
-        Ok((timestamp > horizon).then_some(outcome))
+        if timestamp <= horizon {
+            // Other replicas may have collected this outcome, and all replicas must answer alike.
+            return Ok(None);
+        }
+        Ok(Some(outcome))
     }
 
+    /// Stores the outcome for repeats of the request, and returns it.
     pub(super) fn store_outcome(
         &mut self,
         id: RequestId,
@@ -384,6 +436,7 @@ impl Applier<'_> {
                 Some((first_key, current)) if first_key == key => current.version(),
                 _ => self.current(key)?.version(),
             };
+
             let holds = match condition {
                 Condition::Version { version, .. } => actual == *version,
                 Condition::Exists { .. } => actual != Timestamp::ZERO,
@@ -416,13 +469,20 @@ impl Applier<'_> {
     }
 }
 
-/// A key, its current version and size, and its next value. `None`: it is deleted.
+/// A key, its current version and size, and its next value.
 struct KeyChange<'k> {
     key: &'k Key,
     current: Current<'k>,
     size: Size,
+    /// `None`: the key is deleted.
     value: Option<Value>,
     ttl: Option<Ttl>,
+}
+
+/// The next value of a counter, and its time to live from now on.
+pub(super) struct Counter {
+    pub(super) value: Value,
+    pub(super) ttl: Option<Ttl>,
 }
 
 /// What a write changes in other shards.
@@ -445,19 +505,38 @@ impl From<FailedCondition> for WriteOutcome {
     }
 }
 
-type FoundKey = (Slot, Key, Vec<u8>, Vec<u8>);
+/// A key with a value, and the record of its newest version.
+struct FoundKey {
+    slot: Slot,
+    key: Key,
+    engine_key: Vec<u8>,
+    record: Vec<u8>,
+}
 
 /// The keys that one step of a range deletion deletes.
 struct LiveKeys {
     found: Vec<FoundKey>,
+    /// The next key with a value, if a limit has ended the scan.
     next: Option<Key>,
-    /// The deleted keys among them. Differs between replicas.
+    /// The number of tombstones that the scan has skipped. Differs between replicas.
     tombstones: usize,
 }
 
 /// Decodes a stored outcome: the timestamp of its command and the answer.
 pub fn decode_outcome(record: &[u8]) -> Result<(Timestamp, WriteOutcome), MachineError> {
     Ok(value::decode("a stored outcome", OUTCOME_FORMAT, record)?)
+}
+
+/// Rejects a request whose id is not older than `timestamp`. `Applier::previous_outcome` looks for a repeat
+/// only among versions above the time in the id, so the new version must be above that time.
+pub(super) fn clock_ahead(id: RequestId, timestamp: Timestamp) -> Option<WriteOutcome> {
+    let requested_at = Timestamp::from_wall(id.wall_ms());
+    if requested_at < timestamp {
+        return None;
+    }
+
+    let ahead_ms = requested_at.wall_ms() - timestamp.wall_ms();
+    Some(WriteOutcome::ClockAhead { wait_ms: ahead_ms + 1 })
 }
 
 fn done(version: Timestamp, deleted: u32) -> WriteOutcome {

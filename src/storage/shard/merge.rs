@@ -12,7 +12,8 @@
 //! # Protocol
 //!
 //! L is the left shard, R the right one. `node/changes/merge` runs the protocol between the leaders, and
-//! `node/replicas/merge_preparer.rs` stops the replicas of R.
+//! `node/replicas/merge_preparer.rs` stops the replicas of R. `merge_command.rs` defines the log entries,
+//! and `apply_merge.rs` applies them.
 //!
 //! 1. **Check.** Neither shard is changing its membership. Both have replicas on the same nodes. Every
 //!    replica has answered within a second, is filled, not quarantined and nearly up to date. The merged row
@@ -42,9 +43,9 @@
 //! therefore begin with a barrier and a check that R is not frozen. In L a membership change cancels the
 //! merge.
 //!
-//! **Snapshots of L** taken after the absorb end the local replica of R (see `StateMachine::displaces`). A
-//! replica rejects snapshots that are older than its own descriptor: its log would contain an absorb for
-//! which there is no replica of R.
+//! **Snapshots of L** taken after the absorb end the local replica of R (see
+//! `StateMachine::replicas_replaced_by`). A replica rejects snapshots that are older than its own descriptor:
+//! its log would contain an absorb for which there is no replica of R.
 //!
 //! **An orphaned replica of R** is destroyed when the shard that absorbed R confirms this after a quorum
 //! read, and [`may_destroy_absorbed`] agrees.
@@ -72,10 +73,11 @@ pub fn attempt_result(row: &Row, attempt: &MergeAttempt, right: ShardId) -> Merg
     if absorbed.contains(&right) {
         return MergeResult::Absorbed;
     }
-    // This shard has absorbed the left shard and its list of absorbed shards.
+    // This shard has absorbed the left shard and inherited its list of absorbed shards, which lacks `right`.
     if absorbed.contains(&attempt.left) {
         return MergeResult::Cancelled;
     }
+
     if row.descriptor.id != attempt.left || row.applied.position < Some(attempt.prepared) {
         return MergeResult::Unknown;
     }
@@ -111,6 +113,7 @@ pub(crate) fn prepare(
     planned_at: Epoch,
 ) -> Result<Prepared, Box<MergeOutcome>> {
     check_mergeable(row, membership, planned_at)?;
+
     let left = &row.descriptor;
     if left.range.end.as_ref() != Some(&right.range.start) || right.id == left.id {
         return Err(rejected(format!(
@@ -118,14 +121,16 @@ pub(crate) fn prepare(
             left.id, left.range, right.id, right.range
         )));
     }
-    let nodes: BTreeSet<NodeId> = right.replicas.iter().map(|it| it.node).collect();
-    let is_each_once = nodes.len() == right.replicas.len();
-    if !is_each_once || !nodes.iter().eq(&left_nodes(membership)) {
+
+    let nodes: BTreeSet<NodeId> = right.replicas.iter().map(|replica| replica.node).collect();
+    let has_duplicates = nodes.len() != right.replicas.len();
+    if has_duplicates || !nodes.iter().eq(&left_nodes(membership)) {
         return Err(rejected(format!(
             "{} must have exactly one replica on each node of {}",
             right.id, left.id
         )));
     }
+
     Ok(Prepared {
         attempt: MergeAttempt {
             bounds: left.epoch.bounds,
@@ -148,10 +153,12 @@ pub(crate) fn freeze(
     attempt: MergeAttempt,
     planned_at: Epoch,
 ) -> Result<Frozen, Box<MergeOutcome>> {
+    // A delayed freeze must not freeze the shard again after its attempt has ended.
     if row.merge.last_attempt >= Some(attempt) {
         return Err(Box::new(MergeOutcome::Settled));
     }
     check_mergeable(row, membership, planned_at)?;
+
     Ok(Frozen {
         attempt,
         position: row.applied.position.unwrap_or_default(),
@@ -161,7 +168,7 @@ pub(crate) fn freeze(
 }
 
 /// The answer to a freeze, also when it is repeated.
-pub(crate) fn frozen(row: &Row, frozen: &Frozen) -> MergeOutcome {
+pub(crate) fn frozen_outcome(row: &Row, frozen: &Frozen) -> MergeOutcome {
     MergeOutcome::Frozen {
         right: row.descriptor.clone(),
         position: frozen.position,
@@ -183,13 +190,13 @@ fn check_mergeable(row: &Row, membership: &Membership, planned_at: Epoch) -> Res
     if row.merge.role != MergeRole::Idle {
         return Err(Box::new(MergeOutcome::Merging));
     }
-    match row.merge.absorbed.len() < ABSORBED_MAX {
-        true => Ok(()),
-        false => Err(rejected(format!(
+    if row.merge.absorbed.len() >= ABSORBED_MAX {
+        return Err(rejected(format!(
             "{} has absorbed {ABSORBED_MAX} shards that may still have replicas; retry later",
             row.descriptor.id
-        ))),
+        )));
     }
+    Ok(())
 }
 
 /// Whether the left shard can absorb its neighbour with this timestamp. Does not need the neighbour's row, so
@@ -199,31 +206,36 @@ pub(crate) fn check_absorb(
     absorb: &Absorb,
     timestamp: Timestamp,
 ) -> Result<(), Box<MergeOutcome>> {
-    let is_open = matches!(&row.merge.role, MergeRole::Left(open) if open.attempt == absorb.attempt);
-    if !is_open {
-        return Err(Box::new(MergeOutcome::Settled));
-    }
-    if let MergeRole::Left(open) = &row.merge.role
-        && (open.right, open.epoch) != (absorb.right.id, absorb.right.epoch)
-    {
+    let open = match &row.merge.role {
+        MergeRole::Left(open) if open.attempt == absorb.attempt => open,
+        MergeRole::Left(_) | MergeRole::Right(_) | MergeRole::Idle => {
+            return Err(Box::new(MergeOutcome::Settled));
+        }
+    };
+
+    if open.right != absorb.right.id || open.epoch != absorb.right.epoch {
         return Err(rejected(format!(
             "{} was prepared to absorb {}, not {} with its current epoch",
             row.descriptor.id, open.right, absorb.right.id
         )));
     }
-    // Leaders of the right shard may have closed timestamps up to this one.
+
+    // Leaders of the right shard may have closed timestamps up to `above`.
     if timestamp <= absorb.above {
         return Err(Box::new(MergeOutcome::StaleTimestamp));
     }
     Ok(())
 }
 
+/// The row of the left shard after the absorb. The caller must reload `undecided`, which lacks the right
+/// shard's entries.
 pub(crate) fn merged(left: &Row, right: &Row, frozen: &Frozen) -> Row {
     let bounds = left.descriptor.epoch.bounds.max(right.descriptor.epoch.bounds);
     let mut range = left.descriptor.range.clone();
     range.end = right.descriptor.range.end.clone();
     let retry_window_ms = left.retry_window_ms.max(right.retry_window_ms);
     let retention_ms = left.history_retention_ms.max(right.history_retention_ms);
+
     Row {
         descriptor: ShardDescriptor {
             range,

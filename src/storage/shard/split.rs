@@ -1,5 +1,7 @@
 //! Splits a shard: computes the rows of both halves. Pure.
 //!
+//! `node/changes/split.rs` proposes the split, and `apply.rs` stores the rows.
+//!
 //! The halves cover the shard's range without gap or overlap. No key moves: the right half's row refers to
 //! the same slots, so versions, tombstones and stored outcomes stay available. The right half begins at
 //! position (1, 1) with the same state on every node, so it needs no initial leader.
@@ -40,6 +42,43 @@ pub(crate) fn halves(
     planned_at: Epoch,
 ) -> Result<Halves, Box<SplitOutcome>> {
     let descriptor = &row.descriptor;
+    check_splittable(descriptor, membership, planned_at)?;
+    let Some((left_range, right_range)) = descriptor.range.split_at(split.at.clone()) else {
+        return Err(rejected(format!(
+            "key {} does not split the range {}",
+            split.at.escape_ascii(),
+            descriptor.range
+        )));
+    };
+    let members = members_of_child(descriptor.id, membership, split)?;
+
+    // The left half was measured earlier; later deletes may have made the whole shard smaller.
+    let left_size =
+        Size { keys: split.left.keys.min(row.size.keys), bytes: split.left.bytes.min(row.size.bytes) };
+    let epoch = Epoch { conf: descriptor.epoch.conf, bounds: descriptor.epoch.bounds + 1 };
+    let left = Row {
+        undecided: row.undecided.within(&left_range),
+        size: left_size,
+        slot_ranges: row.slot_ranges_in(&left_range),
+        descriptor: ShardDescriptor { range: left_range, epoch, ..descriptor.clone() },
+        ..row.clone()
+    };
+
+    let right_descriptor =
+        ShardDescriptor { id: split.child, range: right_range, epoch, replicas: members.replicas() };
+    let right = row_of_child(row, this_replica, right_descriptor, &members, row.size.without(left_size));
+
+    let node = membership.nodes.get(&this_replica);
+    let child = split.replicas.iter().find(|replica| Some(&replica.node) == node);
+    Ok(Halves { left, right, child: child.map(|replica| replica.id) })
+}
+
+/// The shard must be unchanged since the split was planned, and its membership must not be changing.
+fn check_splittable(
+    descriptor: &ShardDescriptor,
+    membership: &Membership,
+    planned_at: Epoch,
+) -> Result<(), Box<SplitOutcome>> {
     // Compare the whole epoch: the new shard's replicas were chosen for this membership.
     if planned_at != descriptor.epoch {
         let current = descriptor.clone();
@@ -48,61 +87,42 @@ pub(crate) fn halves(
     if membership.is_joint() {
         return Err(Box::new(SplitOutcome::Joint));
     }
-    let halves = descriptor.range.split_at(split.at.clone());
-    let Some((left_range, right_range)) = halves else {
-        return Err(rejected(format!(
-            "key {} does not split the range {}",
-            split.at.escape_ascii(),
-            descriptor.range
-        )));
-    };
-    let members = members_of_child(descriptor.id, membership, split)?;
-    let epoch = Epoch { conf: descriptor.epoch.conf, bounds: descriptor.epoch.bounds + 1 };
-    let node = membership.nodes.get(&this_replica);
-    let child = split.replicas.iter().find(|it| Some(&it.node) == node);
-    // The left half was measured earlier; later deletes may have made the whole shard smaller.
-    let left_size =
-        Size { keys: split.left.keys.min(row.size.keys), bytes: split.left.bytes.min(row.size.bytes) };
-    Ok(Halves {
-        left: Row {
-            undecided: row.undecided.within(&left_range),
-            size: left_size,
-            slot_ranges: row.slot_ranges_in(&left_range),
-            descriptor: ShardDescriptor { range: left_range, epoch, ..descriptor.clone() },
-            ..row.clone()
+    Ok(())
+}
+
+/// The first row of the new shard.
+fn row_of_child(
+    parent: &Row,
+    parent_replica: ReplicaId,
+    descriptor: ShardDescriptor,
+    members: &Membership,
+    size: Size,
+) -> Row {
+    Row {
+        undecided: parent.undecided.within(&descriptor.range),
+        size,
+        slot_ranges: parent.slot_ranges_in(&descriptor.range),
+        applied: Applied {
+            position: Some(FIRST),
+            membership_position: Some(FIRST),
+            membership: members.encode(),
         },
-        right: Row {
-            undecided: row.undecided.within(&right_range),
-            size: row.size.without(left_size),
-            slot_ranges: row.slot_ranges_in(&right_range),
-            descriptor: ShardDescriptor {
-                id: split.child,
-                range: right_range,
-                epoch,
-                replicas: members.replicas(),
-            },
-            applied: Applied {
-                position: Some(FIRST),
-                membership_position: Some(FIRST),
-                membership: members.encode(),
-            },
-            // No leader of the new shard has written yet. The first one writes above the ceiling, up to which
-            // leaders of the parent may have closed timestamps.
-            ceiling_term: 0,
-            last_timestamp: row.last_timestamp,
-            last_outcome: row.last_outcome,
-            rolling_hash: rolling_hash::of_child(row.rolling_hash, split.child),
-            // The left half keeps the history of merges, since it keeps the left neighbour.
-            merge: Merge::default(),
-            split_origin: Some(SplitOrigin {
-                parent: descriptor.id,
-                replica: this_replica,
-                position: row.applied.position.unwrap_or_default(),
-            }),
-            ..row.clone()
-        },
-        child: child.map(|replica| replica.id),
-    })
+        // No leader of the new shard has written yet. The first one writes above the ceiling, up to which
+        // leaders of the parent may have closed timestamps.
+        ceiling_term: 0,
+        last_timestamp: parent.last_timestamp,
+        last_outcome: parent.last_outcome,
+        rolling_hash: rolling_hash::of_child(parent.rolling_hash, descriptor.id),
+        // The left half keeps the history of merges, since it keeps the left neighbour.
+        merge: Merge::default(),
+        split_origin: Some(SplitOrigin {
+            parent: parent.descriptor.id,
+            replica: parent_replica,
+            position: parent.applied.position.unwrap_or_default(),
+        }),
+        descriptor,
+        ..parent.clone()
+    }
 }
 
 /// The membership of the new shard: each member is replaced by the new shard's replica on the same node.
@@ -114,24 +134,30 @@ fn members_of_child(
     if split.child == parent {
         return Err(rejected(format!("{parent} cannot be split from itself")));
     }
+
     let replicas = &split.replicas;
     let is_known = |id: &ReplicaId| members.nodes.contains_key(id);
     if let Some(existing) = replicas.iter().find(|replica| is_known(&replica.id)) {
         let existing = existing.id;
         return Err(rejected(format!("{existing} is already a replica of {parent}")));
     }
-    let on_node: BTreeMap<NodeId, ReplicaId> = replicas.iter().map(|it| (it.node, it.id)).collect();
-    let nodes: BTreeMap<ReplicaId, NodeId> = replicas.iter().map(|it| (it.id, it.node)).collect();
-    let expected: BTreeSet<NodeId> = members.nodes.values().copied().collect();
-    let is_each_once = [on_node.len(), nodes.len(), members.nodes.len()] == [replicas.len(); 3];
-    if !is_each_once || !on_node.keys().eq(&expected) {
+
+    // A duplicate node or id makes one of these maps shorter than the list.
+    let on_node: BTreeMap<NodeId, ReplicaId> =
+        replicas.iter().map(|replica| (replica.node, replica.id)).collect();
+    let nodes: BTreeMap<ReplicaId, NodeId> =
+        replicas.iter().map(|replica| (replica.id, replica.node)).collect();
+    let has_duplicates = on_node.len() != replicas.len() || nodes.len() != replicas.len();
+    let parent_nodes: BTreeSet<NodeId> = members.nodes.values().copied().collect();
+    if has_duplicates || members.nodes.len() != replicas.len() || !on_node.keys().eq(&parent_nodes) {
         return Err(rejected(format!(
             "the new shard must have exactly one replica on each node of {parent}, with unique ids"
         )));
     }
+
     let child_of = |voter: &ReplicaId| on_node.get(members.nodes.get(voter)?).copied();
-    let voters = members.voters.iter();
-    Ok(Membership { voters: voters.map(|set| set.iter().filter_map(child_of).collect()).collect(), nodes })
+    let voters = members.voters.iter().map(|set| set.iter().filter_map(child_of).collect()).collect();
+    Ok(Membership { voters, nodes })
 }
 
 fn rejected(reason: String) -> Box<SplitOutcome> {
