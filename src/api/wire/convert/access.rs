@@ -14,7 +14,7 @@ use quorate_base::types::{ClusterId, Key, NodeId};
 use crate::error::{Error, Result};
 use crate::wire::convert::kv::ForCluster;
 use crate::wire::convert::{
-    at_most, cluster_bytes, decode_cluster_id, decode_range, range_out, required, sixteen,
+    at_most, cluster_bytes, decode_cluster_id, decode_range, encode_range, required, sixteen,
 };
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::arrange_request::Arrangement as Sent;
@@ -29,7 +29,7 @@ const CERTIFICATE_BYTES_MAX: usize = 512;
 /// # Errors
 /// [`Error::Invalid`] if it is too large.
 pub fn encode_table(table: AccessTable) -> Result<Key> {
-    let encoded = table_out(table).encode_to_vec();
+    let encoded = encode_table_message(table).encode_to_vec();
     at_most("access", "bytes of users and roles", encoded.len(), TABLE_BYTES_MAX)?;
     Ok(encoded.into())
 }
@@ -41,7 +41,7 @@ pub fn decode_table(stored: &StoredAccess) -> Result<AccessTable> {
     )
 }
 
-pub(super) fn stored_out(stored: StoredAccess) -> v1::StoredAccess {
+pub(super) fn encode_stored_access(stored: StoredAccess) -> v1::StoredAccess {
     v1::StoredAccess { number: stored.number, table: stored.table }
 }
 
@@ -49,11 +49,11 @@ pub(super) fn decode_stored_access(stored: v1::StoredAccess) -> StoredAccess {
     StoredAccess { number: stored.number, table: stored.table }
 }
 
-pub(super) fn change_out(change: AccessChange) -> Sent {
+pub(super) fn encode_access_change(change: AccessChange) -> Sent {
     match change {
-        AccessChange::PutUser(user) => Sent::PutUser(user_out(user)),
+        AccessChange::PutUser(user) => Sent::PutUser(encode_user(user)),
         AccessChange::DeleteUser(name) => Sent::DeleteUser(v1::DeleteUser { name: name.to_string() }),
-        AccessChange::PutRole(role) => Sent::PutRole(role_out(role)),
+        AccessChange::PutRole(role) => Sent::PutRole(encode_access_role(role)),
         AccessChange::DeleteRole(name) => Sent::DeleteRole(v1::DeleteRole { name: name.to_string() }),
         AccessChange::AcceptCertified(accepts) => Sent::AcceptCertified(accepts),
     }
@@ -70,7 +70,7 @@ pub fn list_access_out(cluster: Option<ClusterId>) -> v1::ListAccessRequest {
 pub fn access_out(overview: AccessOverview) -> v1::ListAccessResponse {
     v1::ListAccessResponse {
         number: overview.number,
-        table: Some(table_out(overview.table)),
+        table: Some(encode_table_message(overview.table)),
         pending_nodes: overview.pending.into_iter().map(|node| node.0).collect(),
     }
 }
@@ -93,7 +93,7 @@ pub fn copy_request_out(cluster: Option<ClusterId>) -> v1::CopyAccessRequest {
 
 pub fn copy_out(copy: AccessCopy) -> v1::CopyAccessResponse {
     let caller = copy.caller.map(|name| name.to_string()).unwrap_or_default();
-    v1::CopyAccessResponse { table: Some(table_out(copy.table)), caller, is_admin: copy.is_admin }
+    v1::CopyAccessResponse { table: Some(encode_table_message(copy.table)), caller, is_admin: copy.is_admin }
 }
 
 pub fn copy_of(response: v1::CopyAccessResponse) -> Result<AccessCopy> {
@@ -102,10 +102,10 @@ pub fn copy_of(response: v1::CopyAccessResponse) -> Result<AccessCopy> {
     Ok(AccessCopy::new(decode_table_message(required("table", response.table)?)?, caller, response.is_admin))
 }
 
-fn table_out(table: AccessTable) -> v1::AccessTable {
+fn encode_table_message(table: AccessTable) -> v1::AccessTable {
     v1::AccessTable {
-        users: table.users.into_iter().map(user_out).collect(),
-        roles: table.roles.into_iter().map(role_out).collect(),
+        users: table.users.into_iter().map(encode_user).collect(),
+        roles: table.roles.into_iter().map(encode_access_role).collect(),
         refuse_certified: !table.accepts_certified,
         refused_certificates: table.refused_certificates,
     }
@@ -121,7 +121,7 @@ fn decode_table_message(table: v1::AccessTable) -> Result<AccessTable> {
     })
 }
 
-fn user_out(user: AccessUser) -> v1::AccessUser {
+fn encode_user(user: AccessUser) -> v1::AccessUser {
     let tokens = user.tokens.into_iter().map(|token| v1::AccessToken {
         sha256: Key::copy_from_slice(&token.hash.0),
         expires_ms: token.expires_ms.unwrap_or(0),
@@ -177,13 +177,17 @@ fn decode_token(token: v1::AccessToken) -> Result<AccessToken> {
     Ok(AccessToken { hash: TokenHash(hash), expires_ms })
 }
 
-fn role_out(role: AccessRole) -> v1::AccessRole {
+fn encode_access_role(role: AccessRole) -> v1::AccessRole {
     let keys = role.keys.into_iter().map(|grant| v1::KeyGrant {
-        range: Some(range_out(grant.range)),
+        range: Some(encode_range(grant.range)),
         read: grant.read,
         write: grant.write,
     });
-    v1::AccessRole { name: role.name.to_string(), keys: keys.collect(), level: level_out(role.level).into() }
+    v1::AccessRole {
+        name: role.name.to_string(),
+        keys: keys.collect(),
+        level: encode_level(role.level).into(),
+    }
 }
 
 pub(super) fn decode_access_role(role: v1::AccessRole) -> Result<AccessRole> {
@@ -199,7 +203,7 @@ pub(super) fn decode_access_role(role: v1::AccessRole) -> Result<AccessRole> {
     })
 }
 
-fn level_out(level: Level) -> v1::AccessLevel {
+fn encode_level(level: Level) -> v1::AccessLevel {
     match level {
         Level::None => v1::AccessLevel::Unspecified,
         Level::View => v1::AccessLevel::View,

@@ -17,8 +17,10 @@ use quorate_base::types::shard::{Epoch, Size as ShardSize};
 use quorate_base::types::{ClusterId, NodeId, ReplicaId, ShardId, Timestamp};
 
 use crate::error::{Error, Result};
-use crate::wire::convert::access::{change_out, decode_access_name, decode_access_role, decode_user};
-use crate::wire::convert::cluster::{decode_member, member_out, numbered, shard_of, shard_out};
+use crate::wire::convert::access::{
+    decode_access_name, decode_access_role, decode_user, encode_access_change,
+};
+use crate::wire::convert::cluster::{decode_member, encode_member, numbered, shard_of, shard_out};
 use crate::wire::convert::kv::ForCluster;
 use crate::wire::convert::{at_most, check_bound, cluster_bytes, decode_cluster_id, required};
 use crate::wire::proto::v1;
@@ -50,17 +52,17 @@ pub fn starting_node_out(node: NodeId, cluster: Option<ClusterId>) -> v1::Overvi
 }
 
 pub fn overview_out(overview: Overview) -> v1::OverviewResponse {
-    let settings = overview.settings.into_iter().map(setting_out);
+    let settings = overview.settings.into_iter().map(encode_setting);
     v1::OverviewResponse {
         driver: overview.driver.0,
         at: overview.at.0,
         paused: overview.paused,
-        nodes: overview.nodes.into_iter().map(node_out).collect(),
-        shards: overview.shards.into_iter().map(shard_view_out).collect(),
-        operators: overview.operators.into_iter().map(operator_out).collect(),
-        rules: overview.rules.into_iter().map(rule_out).collect(),
+        nodes: overview.nodes.into_iter().map(encode_node_overview).collect(),
+        shards: overview.shards.into_iter().map(encode_shard_overview).collect(),
+        operators: overview.operators.into_iter().map(encode_operator).collect(),
+        rules: overview.rules.into_iter().map(encode_rule).collect(),
         settings: settings.collect(),
-        events: overview.events.into_iter().map(event_out).collect(),
+        events: overview.events.into_iter().map(encode_event).collect(),
     }
 }
 
@@ -92,8 +94,8 @@ pub fn explain_out(shard: ShardId, cluster: Option<ClusterId>) -> v1::ExplainReq
 pub fn explained_out(explained: Explained) -> v1::ExplainResponse {
     let findings = explained.findings.into_iter();
     v1::ExplainResponse {
-        shard: Some(shard_view_out(explained.shard)),
-        rule: Some(rule_out(explained.rule)),
+        shard: Some(encode_shard_overview(explained.shard)),
+        rule: Some(encode_rule(explained.rule)),
         findings: findings
             .map(|found| v1::Finding { aim: found.aim, text: found.text, state: found.state })
             .collect(),
@@ -167,9 +169,9 @@ pub fn arrangement_out(arrangement: Arrangement, cluster: Option<ClusterId>) -> 
     use v1::arrange_request::Arrangement as Sent;
     let arrangement = match arrangement {
         Arrangement::SetDuty { node, duty } => {
-            Sent::SetDuty(v1::SetDuty { node: node.0, duty: duty_out(duty).into() })
+            Sent::SetDuty(v1::SetDuty { node: node.0, duty: encode_duty(duty).into() })
         }
-        Arrangement::SetRule(rule) => Sent::SetRule(rule_out(rule)),
+        Arrangement::SetRule(rule) => Sent::SetRule(encode_rule(rule)),
         Arrangement::DeleteRule { prefix } => Sent::DeleteRule(v1::DeleteRule { prefix }),
         Arrangement::SetSetting { name, value } => {
             Sent::SetSetting(v1::Setting { name, is_set: value.is_some(), value: value.unwrap_or_default() })
@@ -183,13 +185,13 @@ pub fn arrangement_out(arrangement: Arrangement, cluster: Option<ClusterId>) -> 
         }
         Arrangement::MergeShard { shard } => Sent::MergeShard(v1::MergeShard { shard: shard.0 }),
         Arrangement::CreateKeyspace(keyspace) => {
-            Sent::CreateKeyspace(definition_out(Definition { keyspace, retired: false }))
+            Sent::CreateKeyspace(encode_definition(Definition { keyspace, retired: false }))
         }
         Arrangement::DeleteKeyspace { name } => {
             Sent::DeleteKeyspace(v1::DeleteKeyspace { name: name.to_string() })
         }
         Arrangement::RemoveNode { node } => Sent::RemoveNode(v1::RemoveNode { node: node.0 }),
-        Arrangement::ChangeAccess(change) => change_out(change),
+        Arrangement::ChangeAccess(change) => encode_access_change(change),
     };
     v1::ArrangeRequest { cluster_id: cluster_bytes(cluster), arrangement: Some(arrangement) }
 }
@@ -215,7 +217,7 @@ pub fn list_keyspaces_out(cluster: Option<ClusterId>) -> v1::ListKeyspacesReques
 }
 
 pub fn keyspaces_out(definitions: Vec<Definition>) -> v1::ListKeyspacesResponse {
-    v1::ListKeyspacesResponse { keyspaces: definitions.into_iter().map(definition_out).collect() }
+    v1::ListKeyspacesResponse { keyspaces: definitions.into_iter().map(encode_definition).collect() }
 }
 
 pub fn keyspaces_of(response: v1::ListKeyspacesResponse) -> Result<Vec<Definition>> {
@@ -247,7 +249,7 @@ pub fn usage_of(usage: Vec<v1::KeyspaceUsage>) -> Vec<KeyspaceUsage> {
 }
 
 /// A keyspace, to be sent.
-pub(super) fn definition_out(definition: Definition) -> v1::Keyspace {
+pub(super) fn encode_definition(definition: Definition) -> v1::Keyspace {
     let Definition { keyspace, retired } = definition;
     v1::Keyspace {
         name: keyspace.name.to_string(),
@@ -280,8 +282,8 @@ fn decode_keyspace_name(name: &str) -> Result<KeyspaceName> {
 }
 
 /// A rule, to be sent.
-pub(super) fn rule_out(rule: Rule) -> v1::Rule {
-    let labels = |labels: Vec<Label>| labels.into_iter().map(label_out).collect();
+pub(super) fn encode_rule(rule: Rule) -> v1::Rule {
+    let labels = |labels: Vec<Label>| labels.into_iter().map(encode_label).collect();
     v1::Rule {
         prefix: rule.prefix,
         replicas: u32::try_from(rule.replicas).unwrap_or(u32::MAX),
@@ -318,7 +320,7 @@ pub(super) fn decode_rule(rule: v1::Rule) -> Result<Rule> {
     })
 }
 
-fn label_out(label: Label) -> v1::Label {
+fn encode_label(label: Label) -> v1::Label {
     v1::Label { name: label.name, value: label.value }
 }
 
@@ -339,7 +341,7 @@ fn check_chars(field: &str, word: &str) -> Result<()> {
     at_most(field, "characters", word.chars().count(), LABEL_CHARS_MAX)
 }
 
-fn duty_out(duty: Duty) -> v1::Duty {
+fn encode_duty(duty: Duty) -> v1::Duty {
     match duty {
         Duty::Serve => v1::Duty::Unspecified,
         Duty::Drain => v1::Duty::Drain,
@@ -355,7 +357,7 @@ fn decode_duty(duty: v1::Duty) -> Result<Duty> {
     })
 }
 
-fn role_out(role: Role) -> v1::NodeRole {
+fn encode_node_role(role: Role) -> v1::NodeRole {
     match role {
         Role::Both => v1::NodeRole::Unspecified,
         Role::Data => v1::NodeRole::Data,
@@ -372,12 +374,12 @@ fn decode_node_role(role: v1::NodeRole) -> Role {
 }
 
 /// How a node does, to be sent.
-pub(super) fn node_report_out(report: NodeReport) -> v1::NodeReport {
+pub(super) fn encode_node_report(report: NodeReport) -> v1::NodeReport {
     let labels = report.labels.into_iter();
     v1::NodeReport {
         node: report.node.0,
         labels: labels.map(|(name, value)| v1::Label { name, value }).collect(),
-        role: role_out(report.role).into(),
+        role: encode_node_role(report.role).into(),
         capacity_bytes: report.capacity_bytes,
         used_bytes: report.used_bytes,
         sync_us: microseconds(report.sync),
@@ -419,7 +421,7 @@ fn milliseconds(time: Duration) -> u64 {
 }
 
 /// How a shard does, to be sent.
-pub(super) fn shard_report_out(report: ShardReport) -> v1::ShardReport {
+pub(super) fn encode_shard_report(report: ShardReport) -> v1::ShardReport {
     let lags = report.lags.into_iter();
     let lags = lags.map(|(replica, entries)| v1::ReplicaLag { replica: replica.0, entries });
     v1::ShardReport {
@@ -462,11 +464,11 @@ pub(super) fn decode_shard_report(report: v1::ShardReport) -> Result<ShardReport
     })
 }
 
-fn node_out(node: NodeOverview) -> v1::NodeOverview {
+fn encode_node_overview(node: NodeOverview) -> v1::NodeOverview {
     v1::NodeOverview {
-        member: Some(member_out(node.member)),
-        report: node.report.map(node_report_out),
-        duty: duty_out(node.duty).into(),
+        member: Some(encode_member(node.member)),
+        report: node.report.map(encode_node_report),
+        duty: encode_duty(node.duty).into(),
         health: node.health,
         silent_for_ms: milliseconds(node.silent_for),
         replicas: node.replicas,
@@ -486,10 +488,10 @@ fn decode_node_overview(node: v1::NodeOverview) -> Result<NodeOverview> {
     })
 }
 
-fn shard_view_out(shard: ShardOverview) -> v1::ShardOverview {
+fn encode_shard_overview(shard: ShardOverview) -> v1::ShardOverview {
     v1::ShardOverview {
         shard: Some(shard_out(shard.shard)),
-        report: shard.report.map(shard_report_out),
+        report: shard.report.map(encode_shard_report),
         busy_for_ms: milliseconds(shard.busy_for),
         quiet_for_ms: milliseconds(shard.quiet_for),
     }
@@ -504,7 +506,7 @@ fn decode_shard_overview(shard: v1::ShardOverview) -> Result<ShardOverview> {
     })
 }
 
-fn operator_out(operator: OperatorOverview) -> v1::OperatorOverview {
+fn encode_operator(operator: OperatorOverview) -> v1::OperatorOverview {
     v1::OperatorOverview {
         shard: operator.shard.0,
         number: operator.number,
@@ -538,7 +540,7 @@ fn decode_operator(operator: v1::OperatorOverview) -> OperatorOverview {
     }
 }
 
-fn setting_out(setting: Setting) -> v1::Setting {
+fn encode_setting(setting: Setting) -> v1::Setting {
     v1::Setting { name: setting.name, value: setting.value, is_set: setting.is_set }
 }
 
@@ -546,7 +548,7 @@ fn decode_setting(setting: v1::Setting) -> Setting {
     Setting { name: setting.name, value: setting.value, is_set: setting.is_set }
 }
 
-fn event_out(event: Event) -> v1::Event {
+fn encode_event(event: Event) -> v1::Event {
     v1::Event { at: event.at.0, text: event.text }
 }
 

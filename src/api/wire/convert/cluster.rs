@@ -8,8 +8,8 @@ use crate::error::{Error, Result};
 use crate::wire::convert::kv;
 use crate::wire::convert::kv::ForCluster;
 use crate::wire::convert::{
-    Size, cluster_bytes, decode_cluster_id, decode_node_id, decode_range, group_number, group_of, range_out,
-    required, sixteen, sixteen_bytes,
+    Size, cluster_bytes, decode_cluster_id, decode_node_id, decode_range, encode_range, group_number,
+    group_of, required, sixteen, sixteen_bytes,
 };
 use crate::wire::proto::v1;
 use crate::wire::request::{
@@ -148,7 +148,7 @@ pub fn changes_request_of(request: v1::ReadChangesRequest) -> Result<ForCluster<
 
 pub fn changes_request_out(wanted: ReadChanges, cluster: Option<ClusterId>) -> v1::ReadChangesRequest {
     v1::ReadChangesRequest {
-        range: Some(range_out(wanted.range)),
+        range: Some(encode_range(wanted.range)),
         after: wanted.after.0,
         up_to: wanted.up_to.0,
         below: wanted.below.unwrap_or_default().0,
@@ -159,7 +159,7 @@ pub fn changes_request_out(wanted: ReadChanges, cluster: Option<ClusterId>) -> v
 pub fn changes_out(page: ChangesPage) -> v1::ReadChangesResponse {
     v1::ReadChangesResponse {
         versions: page.versions.into_iter().map(kv::encode_version).collect(),
-        resume: page.rest.map(range_out),
+        resume: page.rest.map(encode_range),
         resume_below: page.rest_below.unwrap_or_default().0,
     }
 }
@@ -222,14 +222,14 @@ pub(super) fn numbered(field: &str, id: u64) -> Result<u64> {
 pub fn status_out(status: NodeStatus) -> v1::StatusResponse {
     v1::StatusResponse {
         cluster_id: sixteen_bytes(status.cluster.0),
-        member: Some(member_out(status.member)),
+        member: Some(encode_member(status.member)),
         version: status.version,
         uptime_s: status.uptime_s,
         ready: status.ready,
         free_bytes: status.free_bytes,
         disk_full_in_s: status.disk_full_in_s,
-        groups: status.groups.into_iter().map(group_out).collect(),
-        members: status.members.into_iter().map(member_out).collect(),
+        groups: status.groups.into_iter().map(encode_group_status).collect(),
+        members: status.members.into_iter().map(encode_member).collect(),
     }
 }
 
@@ -249,7 +249,7 @@ pub fn status_of(response: v1::StatusResponse) -> Result<NodeStatus> {
     })
 }
 
-pub(super) fn member_out(member: Member) -> v1::Member {
+pub(super) fn encode_member(member: Member) -> v1::Member {
     v1::Member {
         id: member.id.0,
         incarnation: sixteen_bytes(member.incarnation.0),
@@ -269,7 +269,7 @@ pub(super) fn decode_member(member: v1::Member) -> Result<Member> {
     })
 }
 
-fn group_out(status: GroupStatus) -> v1::GroupStatus {
+fn encode_group_status(status: GroupStatus) -> v1::GroupStatus {
     v1::GroupStatus {
         group: group_number(status.group),
         replica: status.replica.0,
@@ -299,7 +299,7 @@ fn decode_group_status(status: v1::GroupStatus) -> Result<GroupStatus> {
     })
 }
 
-pub(super) fn replica_out(replica: Replica) -> v1::Replica {
+pub(super) fn encode_replica(replica: Replica) -> v1::Replica {
     v1::Replica { id: replica.id.0, node: replica.node.0 }
 }
 
@@ -308,10 +308,10 @@ pub(super) fn decode_replica(replica: v1::Replica) -> Replica {
 }
 
 pub fn shard_out(shard: ShardDescriptor) -> v1::ShardDescriptor {
-    let replicas = shard.replicas.into_iter().map(replica_out);
+    let replicas = shard.replicas.into_iter().map(encode_replica);
     v1::ShardDescriptor {
         id: shard.id.0,
-        range: Some(range_out(shard.range)),
+        range: Some(encode_range(shard.range)),
         conf_epoch: shard.epoch.conf,
         bounds_epoch: shard.epoch.bounds,
         replicas: replicas.collect(),

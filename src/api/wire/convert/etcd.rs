@@ -8,7 +8,7 @@ use quorate_base::types::RequestId;
 use quorate_base::types::keyspace::ETCD_KEYSPACE;
 
 use crate::error::{Effect, Error, Result};
-use crate::wire::convert::{decode_range, range_out, required};
+use crate::wire::convert::{decode_range, encode_range, required};
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::etcd_request::Request;
 use crate::wire::proto::v1::etcd_response::Result as Outcome;
@@ -26,11 +26,11 @@ const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
 
 pub fn request_out(request: EtcdRequest) -> v1::EtcdRequest {
     let EtcdRequest { id, keyspace, command, foreign } = request;
-    let foreign = foreign.into_iter().map(range_out).collect();
+    let foreign = foreign.into_iter().map(encode_range).collect();
     let id = Bytes::copy_from_slice(&id.0);
     let command = v1::EtcdRequest {
         id: id.clone(),
-        request: Some(command_out(command)),
+        request: Some(encode_command(command)),
         foreign,
         ..Default::default()
     };
@@ -41,7 +41,7 @@ pub fn request_out(request: EtcdRequest) -> v1::EtcdRequest {
     v1::EtcdRequest { id, request: Some(Request::InKeyspace(named.encode_bytes())), ..Default::default() }
 }
 
-fn command_out(command: EtcdCommand) -> Request {
+fn encode_command(command: EtcdCommand) -> Request {
     match command {
         EtcdCommand::Put(put) => Request::Put(put.encode_bytes()),
         EtcdCommand::DeleteRange(delete) => Request::DeleteRange(delete.encode_bytes()),

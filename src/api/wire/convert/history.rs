@@ -6,7 +6,7 @@ use quorate_base::types::samples::{Answers, HistoryPart, HistoryQuery, NodeFacts
 use quorate_base::types::{Key, NodeId, ShardId};
 
 use crate::error::{Error, Result};
-use crate::wire::convert::inspection::{decode_disk, disk_out};
+use crate::wire::convert::inspection::{decode_disk, encode_disk};
 use crate::wire::convert::required;
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::history_sample::ShardLoad;
@@ -28,14 +28,14 @@ pub fn part_out(part: HistoryPart) -> v1::ReadHistoryResponse {
     let NodeFacts { version, engine, memory_bytes, watches, last_backup_ms, disk } = part.facts;
     let starts = part.shard_starts.into_iter().map(|(shard, key)| ShardStart { shard: shard.0, key });
     v1::ReadHistoryResponse {
-        samples: part.samples.iter().map(sample_out).collect(),
+        samples: part.samples.iter().map(encode_sample).collect(),
         shard_starts: starts.collect(),
         version,
         engine,
         memory_bytes,
         watches,
         last_backup_ms,
-        disk: disk.map(disk_out),
+        disk: disk.map(encode_disk),
     }
 }
 
@@ -66,7 +66,7 @@ pub fn part_of(message: v1::ReadHistoryResponse) -> Result<HistoryPart> {
     })
 }
 
-fn sample_out(sample: &Sample) -> v1::HistorySample {
+fn encode_sample(sample: &Sample) -> v1::HistorySample {
     let load_out = |(shard, load): &(ShardId, Load)| ShardLoad {
         shard: shard.0,
         operations: load.operations,
@@ -75,8 +75,8 @@ fn sample_out(sample: &Sample) -> v1::HistorySample {
     v1::HistorySample {
         node: sample.node.0,
         end_ms: sample.end_ms,
-        reads: Some(answers_out(&sample.traffic.reads)),
-        writes: Some(answers_out(&sample.traffic.writes)),
+        reads: Some(encode_answers(&sample.traffic.reads)),
+        writes: Some(encode_answers(&sample.traffic.writes)),
         rejected: sample.traffic.rejected,
         failed_conditions: sample.traffic.failed_conditions,
         loads: sample.loads.iter().map(load_out).collect(),
@@ -102,7 +102,7 @@ fn decode_sample(message: v1::HistorySample) -> Result<Sample> {
     })
 }
 
-fn answers_out(answers: &Answers) -> v1::history_sample::Answers {
+fn encode_answers(answers: &Answers) -> v1::history_sample::Answers {
     let (buckets, counts) = answers.latencies.buckets().map(|(bucket, count)| (bucket as u32, count)).unzip();
     v1::history_sample::Answers { buckets, counts, failed: answers.failed }
 }

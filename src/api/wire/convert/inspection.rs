@@ -10,7 +10,7 @@ use quorate_base::types::token_ends::ExpiringToken;
 use quorate_base::types::{ClusterId, ShardId};
 
 use crate::error::{Error, Result};
-use crate::wire::convert::admin::{decode_node_report, node_report_out};
+use crate::wire::convert::admin::{decode_node_report, encode_node_report};
 use crate::wire::convert::kv::ForCluster;
 use crate::wire::convert::{cluster_bytes, decode_cluster_id, decode_node_id};
 use crate::wire::proto::v1;
@@ -35,8 +35,8 @@ pub fn inspection_out(inspection: Inspection) -> v1::InspectResponse {
     let caller_out =
         |it: SlowedCaller| v1::SlowedCaller { name: it.name, limited: it.limited, refused: it.refused };
     v1::InspectResponse {
-        report: inspection.report.map(node_report_out),
-        disk: inspection.disk.map(disk_out),
+        report: inspection.report.map(encode_node_report),
+        disk: inspection.disk.map(encode_disk),
         refuses_puts: inspection.refuses_puts,
         space_returns_in_ms: millis(inspection.space_returns_in),
         history_held_ms: millis(inspection.history_held),
@@ -44,7 +44,7 @@ pub fn inspection_out(inspection: Inspection) -> v1::InspectResponse {
         read_time_us: inspection.read_time.map(|time| time.as_micros() as u64),
         clock_ahead_ms: inspection.clock_ahead_ms,
         certificate_left_s: inspection.certificate_left_s,
-        expiring_tokens: inspection.expiring_tokens.into_iter().map(token_out).collect(),
+        expiring_tokens: inspection.expiring_tokens.into_iter().map(encode_token).collect(),
         backup_age_ms: millis(inspection.backup_age),
         standby_behind_ms: millis(inspection.standby_behind),
         groups_lacking_replicas: inspection.groups_lacking_replicas,
@@ -54,16 +54,16 @@ pub fn inspection_out(inspection: Inspection) -> v1::InspectResponse {
         processor_periods: inspection.totals.processor_periods,
         throttled_periods: inspection.totals.throttled_periods,
         shards: shards
-            .map(|(shard, sample)| v1::KeySample { shard: shard.0, ..sample_out(sample) })
+            .map(|(shard, sample)| v1::KeySample { shard: shard.0, ..encode_sample(sample) })
             .collect(),
-        failed_condition_keys: Some(sample_out(inspection.failed_conditions)),
+        failed_condition_keys: Some(encode_sample(inspection.failed_conditions)),
         slowed_callers: callers.map(caller_out).collect(),
     }
 }
 
 pub fn inspection_of(message: v1::InspectResponse) -> Result<Inspection> {
     let mut inspection = Inspection::default();
-    inspection.totals = totals_in(&message);
+    inspection.totals = decode_totals(&message);
     inspection.report = message.report.map(decode_node_report).transpose()?;
     inspection.disk = message.disk.map(decode_disk);
     inspection.refuses_puts = message.refuses_puts;
@@ -84,7 +84,7 @@ pub fn inspection_of(message: v1::InspectResponse) -> Result<Inspection> {
     Ok(inspection)
 }
 
-pub(super) fn disk_out(disk: DiskParts) -> v1::DiskParts {
+pub(super) fn encode_disk(disk: DiskParts) -> v1::DiskParts {
     v1::DiskParts {
         engine_bytes: disk.engine,
         versions_bytes: disk.versions,
@@ -104,7 +104,7 @@ pub(super) fn decode_disk(message: v1::DiskParts) -> DiskParts {
     disk
 }
 
-fn totals_in(message: &v1::InspectResponse) -> NodeTotals {
+fn decode_totals(message: &v1::InspectResponse) -> NodeTotals {
     let mut totals = NodeTotals::default();
     totals.conditional_writes = message.conditional_writes;
     totals.failed_conditions = message.failed_conditions;
@@ -114,7 +114,7 @@ fn totals_in(message: &v1::InspectResponse) -> NodeTotals {
     totals
 }
 
-fn token_out(token: ExpiringToken) -> v1::ExpiringToken {
+fn encode_token(token: ExpiringToken) -> v1::ExpiringToken {
     v1::ExpiringToken { user: token.user, left_s: token.left_s }
 }
 
@@ -128,7 +128,7 @@ fn decode_caller(message: v1::SlowedCaller) -> SlowedCaller {
     caller
 }
 
-fn sample_out(sample: KeySample) -> v1::KeySample {
+fn encode_sample(sample: KeySample) -> v1::KeySample {
     let key_out = |it: SampledKey| v1::SampledKey { keyspace: it.keyspace.unwrap_or_default(), key: it.key };
     v1::KeySample {
         shard: 0,

@@ -17,17 +17,17 @@ pub fn request_out(request: MergeRequest) -> v1::MergeRequest {
         }
         MergeRequest::Freeze { shard, attempt, epoch } => request::Step::Freeze(request::Freeze {
             shard: shard.0,
-            attempt: Some(attempt_out(attempt)),
+            attempt: Some(encode_attempt(attempt)),
             conf_epoch: epoch.conf,
             bounds_epoch: epoch.bounds,
         }),
         MergeRequest::Unfreeze { shard, attempt, settled } => request::Step::Unfreeze(request::Unfreeze {
             shard: shard.0,
-            attempt: Some(attempt_out(attempt)),
+            attempt: Some(encode_attempt(attempt)),
             settled: Some(position_out(settled)),
         }),
         MergeRequest::MergeResult { right, attempt } => {
-            request::Step::Fate(request::Fate { right: right.0, attempt: Some(attempt_out(attempt)) })
+            request::Step::Fate(request::Fate { right: right.0, attempt: Some(encode_attempt(attempt)) })
         }
         MergeRequest::RemainingReplicas(shards) => {
             request::Step::Remains(request::Remains { shards: numbers(shards) })
@@ -74,7 +74,7 @@ pub fn reply_out(reply: MergeReply) -> v1::MergeResponse {
         }),
         MergeReply::Unfreeze => response::Reply::Unfreeze(response::Unfreeze {}),
         MergeReply::MergeResult(result, position) => response::Reply::Fate(response::Fate {
-            fate: fate_out(result).into(),
+            fate: encode_merge_result(result).into(),
             position: Some(position_out(position)),
         }),
         MergeReply::RemainingReplicas(shards) => {
@@ -104,7 +104,7 @@ pub fn reply_of(response: v1::MergeResponse) -> Result<MergeReply> {
     })
 }
 
-fn attempt_out(attempt: MergeAttempt) -> v1::MergeAttempt {
+fn encode_attempt(attempt: MergeAttempt) -> v1::MergeAttempt {
     v1::MergeAttempt {
         bounds: attempt.bounds,
         prepared: Some(position_out(attempt.prepared)),
@@ -121,7 +121,7 @@ fn decode_attempt(field: &str, attempt: Option<v1::MergeAttempt>) -> Result<Merg
     })
 }
 
-fn fate_out(fate: MergeResult) -> v1::MergeFate {
+fn encode_merge_result(fate: MergeResult) -> v1::MergeFate {
     match fate {
         MergeResult::Open => v1::MergeFate::Open,
         MergeResult::Absorbed => v1::MergeFate::Absorbed,

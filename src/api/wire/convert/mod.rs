@@ -124,6 +124,6 @@ fn decode_range(field: &str, range: v1::KeyRange) -> Result<KeyRange> {
     Ok(KeyRange { start: range.start, end })
 }
 
-fn range_out(range: KeyRange) -> v1::KeyRange {
+fn encode_range(range: KeyRange) -> v1::KeyRange {
     v1::KeyRange { start: range.start, end: range.end.unwrap_or_default() }
 }

@@ -13,13 +13,14 @@ use quorate_base::types::shard::{Epoch, ShardDescriptor};
 use quorate_base::types::{ClusterId, Incarnation, Key, NodeId, ShardId};
 
 use crate::error::{Error, Result};
-use crate::wire::convert::access::{decode_stored_access, stored_out};
+use crate::wire::convert::access::{decode_stored_access, encode_stored_access};
 use crate::wire::convert::admin::{
     arrangement_bytes, arrangement_in, decode_definition, decode_node_report, decode_rule,
-    decode_shard_report, definition_out, node_report_out, rule_out, shard_report_out, usage_of, usage_out,
+    decode_shard_report, encode_definition, encode_node_report, encode_rule, encode_shard_report, usage_of,
+    usage_out,
 };
 use crate::wire::convert::cluster::{
-    decode_member, decode_replica, member_out, numbered, replica_out, shard_of, shard_out,
+    decode_member, decode_replica, encode_member, encode_replica, numbered, shard_of, shard_out,
 };
 use crate::wire::convert::kv::ForCluster;
 use crate::wire::convert::transport::{initial_node_of, initial_node_out};
@@ -37,10 +38,10 @@ const LOGGED_FORMAT: u8 = 1;
 pub fn command_out(command: PlacementCommand) -> v1::ChangePlacementRequest {
     use v1::change_placement_request::Command;
     let command = match command {
-        PlacementCommand::RecordMember(member) => Command::RecordMember(member_out(member)),
+        PlacementCommand::RecordMember(member) => Command::RecordMember(encode_member(member)),
         PlacementCommand::RecordShard(shard) => Command::RecordShard(shard_out(shard)),
         PlacementCommand::AllocateIds { count } => Command::TakeIds(count),
-        PlacementCommand::AddMember(joining_node) => Command::AddMember(joining_node_out(joining_node)),
+        PlacementCommand::AddMember(joining_node) => Command::AddMember(encode_joining_node(joining_node)),
         other @ (PlacementCommand::DescribeNode { .. }
         | PlacementCommand::SetDuty { .. }
         | PlacementCommand::SetSilentSince { .. }
@@ -71,9 +72,9 @@ fn decode_logged_command(logged: &[u8]) -> Result<PlacementCommand> {
         PlacementCommand::SetAccess { .. } => {
             Err(Error::invalid("logged", "only placement's leader changes users and roles"))
         }
-        PlacementCommand::SetRule(rule) => Ok(PlacementCommand::SetRule(decode_rule(rule_out(rule))?)),
+        PlacementCommand::SetRule(rule) => Ok(PlacementCommand::SetRule(decode_rule(encode_rule(rule))?)),
         PlacementCommand::CreateKeyspace(keyspace) => {
-            let sent = definition_out(Definition { keyspace, retired: false });
+            let sent = encode_definition(Definition { keyspace, retired: false });
             let checked = decode_definition(sent)?.keyspace;
             Ok(PlacementCommand::CreateKeyspace(checked))
         }
@@ -149,9 +150,9 @@ pub fn report_out(report: Report) -> v1::ReportRequest {
         counted_bytes: counted.map(|(shard, bytes)| v1::CountedBytes { shard: shard.0, bytes }).collect(),
         changed: report.changed.into_iter().map(shard_out).collect(),
         since: report.since,
-        usage: report.usage.map(node_usage_out),
-        node: Some(node_report_out(report.node)),
-        led: report.led.into_iter().map(shard_report_out).collect(),
+        usage: report.usage.map(encode_node_usage),
+        node: Some(encode_node_report(report.node)),
+        led: report.led.into_iter().map(encode_shard_report).collect(),
     }
 }
 
@@ -167,7 +168,7 @@ pub fn report_of(request: v1::ReportRequest) -> Result<Report> {
     })
 }
 
-fn node_usage_out(usage: Usage) -> v1::NodeUsage {
+fn encode_node_usage(usage: Usage) -> v1::NodeUsage {
     let processors = usage.processors.map(|it| v1::ProcessorUse {
         allowed_millicores: it.allowed_millicores,
         available_millicores: it.available_millicores,
@@ -245,13 +246,13 @@ pub fn report_reply_out(orders: ReportReply) -> v1::ReportResponse {
     v1::ReportResponse {
         upto: changes.upto,
         more: changes.more,
-        members: changes.members.into_iter().map(member_out).collect(),
+        members: changes.members.into_iter().map(encode_member).collect(),
         shards: changes.shards.into_iter().map(shard_out).collect(),
-        steps: steps.into_iter().map(step_out).collect(),
+        steps: steps.into_iter().map(encode_step).collect(),
         hosts: hosts.into_iter().map(|node| node.0).collect(),
         snapshot_bytes_per_second,
-        keyspaces: changes.keyspaces.into_iter().map(definition_out).collect(),
-        access: access.map(stored_out),
+        keyspaces: changes.keyspaces.into_iter().map(encode_definition).collect(),
+        access: access.map(encode_stored_access),
         full_keyspaces: full.collect(),
         user_rates: rates.collect(),
         limited_keyspaces: usage_out(limits.usage),
@@ -295,12 +296,12 @@ pub fn report_reply_of(response: v1::ReportResponse) -> Result<ReportReply> {
     })
 }
 
-fn step_out(step: ShardStep) -> v1::ShardStep {
+fn encode_step(step: ShardStep) -> v1::ShardStep {
     use v1::shard_step::Step as Sent;
     let sent = match step.step {
         Step::AddReplica(node) => Sent::AddReplica(node.0),
         Step::AddReadReplica(node) => Sent::AddReadReplica(node.0),
-        Step::RemoveReplica(replica) => Sent::RemoveReplica(replica_out(replica)),
+        Step::RemoveReplica(replica) => Sent::RemoveReplica(encode_replica(replica)),
         Step::TransferLeader(node) => Sent::TransferLeader(node.0),
         Step::Split(SplitPoint::Middle) => Sent::Split(Key::new()),
         Step::Split(SplitPoint::Key(key)) => Sent::Split(key),
@@ -343,7 +344,7 @@ fn decode_step(step: v1::ShardStep) -> Result<ShardStep> {
 pub fn join_out(join: JoinRequest) -> v1::JoinRequest {
     v1::JoinRequest {
         token: join.token,
-        newcomer: Some(joining_node_out(join.joining_node)),
+        newcomer: Some(encode_joining_node(join.joining_node)),
         feature_level: join.feature_level,
     }
 }
@@ -361,7 +362,7 @@ pub fn joined_out(joined: JoinResponse) -> v1::JoinResponse {
         node: joined.node.0,
         cluster_id: sixteen_bytes(joined.cluster.0),
         founders: joined.initial_nodes.into_iter().map(initial_node_out).collect(),
-        members: joined.members.into_iter().map(member_out).collect(),
+        members: joined.members.into_iter().map(encode_member).collect(),
     }
 }
 
@@ -385,7 +386,7 @@ pub fn locate_out(key: Key, cluster: Option<ClusterId>) -> v1::LocateRequest {
 }
 
 pub fn located_out(route: ShardRoute) -> v1::LocateResponse {
-    v1::LocateResponse { route: Some(route_out(route)) }
+    v1::LocateResponse { route: Some(encode_route(route)) }
 }
 
 pub fn located_of(response: v1::LocateResponse) -> Result<ShardRoute> {
@@ -401,14 +402,14 @@ pub fn watch_out(cluster: Option<ClusterId>) -> v1::WatchRoutesRequest {
 }
 
 pub fn routes_out(routes: Vec<ShardRoute>) -> v1::WatchRoutesResponse {
-    v1::WatchRoutesResponse { routes: routes.into_iter().map(route_out).collect() }
+    v1::WatchRoutesResponse { routes: routes.into_iter().map(encode_route).collect() }
 }
 
 pub fn routes_of(response: v1::WatchRoutesResponse) -> Result<Vec<ShardRoute>> {
     response.routes.into_iter().map(decode_route).collect()
 }
 
-fn route_out(route: ShardRoute) -> v1::ShardRoute {
+fn encode_route(route: ShardRoute) -> v1::ShardRoute {
     v1::ShardRoute { shard: Some(shard_out(route.shard)), leader: route.leader.map(|node| node.0) }
 }
 
@@ -419,7 +420,7 @@ fn decode_route(route: v1::ShardRoute) -> Result<ShardRoute> {
     })
 }
 
-fn joining_node_out(joining_node: JoiningNode) -> v1::Newcomer {
+fn encode_joining_node(joining_node: JoiningNode) -> v1::Newcomer {
     v1::Newcomer {
         incarnation: sixteen_bytes(joining_node.incarnation.0),
         name: joining_node.name,

@@ -10,7 +10,7 @@ use quorate_base::types::{ClusterId, NodeId, ShardId, Timestamp};
 
 use crate::error::{Error, Result};
 use crate::wire::convert::kv::ForCluster;
-use crate::wire::convert::{at_most, cluster_bytes, decode_cluster_id, decode_range, range_out, required};
+use crate::wire::convert::{at_most, cluster_bytes, decode_cluster_id, decode_range, encode_range, required};
 use crate::wire::proto::v1;
 use crate::wire::request::{NodeSurvey, Recover, RecoveryStep, ReplicaChange};
 
@@ -43,7 +43,7 @@ pub fn request_of(request: v1::RecoverRequest) -> Result<ForCluster<Recover>> {
 pub fn report_out(report: RecoveryReport) -> v1::RecoverResponse {
     let shards = report.shards.into_iter().map(|shard| v1::RecoveredShard {
         shard: shard.shard.0,
-        range: Some(range_out(shard.range)),
+        range: Some(encode_range(shard.range)),
         node: shard.node,
         complete_up_to: shard.complete_up_to.0,
         last_contact: shard.last_contact.unwrap_or_default().0,
@@ -52,7 +52,7 @@ pub fn report_out(report: RecoveryReport) -> v1::RecoverResponse {
         plan: report.plan,
         placement: report.placement.unwrap_or_default(),
         shards: shards.collect(),
-        lost_ranges: report.lost_ranges.into_iter().map(range_out).collect(),
+        lost_ranges: report.lost_ranges.into_iter().map(encode_range).collect(),
         undecided_keys: report.undecided_keys,
         standby: report.is_standby,
     }

@@ -14,7 +14,7 @@ use quorate_base::types::{ClusterId, Key, KeyRange, RequestId, Timestamp, Ttl};
 
 use crate::error::{Error, Result};
 use crate::wire::convert::{
-    KEYS_MAX, Size, at_most, check_bound, cluster_bytes, decode_cluster_id, decode_range, range_out,
+    KEYS_MAX, Size, at_most, check_bound, cluster_bytes, decode_cluster_id, decode_range, encode_range,
     required, sixteen, sixteen_bytes,
 };
 use crate::wire::proto::v1;
@@ -300,7 +300,7 @@ pub fn encode_batch_get(batch: BatchGet, cluster: Option<ClusterId>) -> v1::Batc
 pub fn encode_scan(scan: Scan, cluster: Option<ClusterId>) -> v1::ScanRequest {
     let (as_of, border) = encode_snapshot(scan.snapshot);
     v1::ScanRequest {
-        range: Some(range_out(scan.range)),
+        range: Some(encode_range(scan.range)),
         prefix: Bytes::new(),
         limit: scan.keys_max.into(),
         reverse: scan.reverse,
@@ -338,7 +338,7 @@ pub fn encode_write(write: Write, cluster: Option<ClusterId>) -> WriteOut {
         }
         WriteKind::Range { range, limit } => {
             return WriteOut::Range(v1::DeleteRangeRequest {
-                range: Some(range_out(range)),
+                range: Some(encode_range(range)),
                 limit,
                 request_id,
                 cluster_id,
@@ -380,9 +380,10 @@ fn encode_freshness(read: ReadKind) -> Option<v1::Freshness> {
 fn encode_requirement(requirement: Requirement) -> v1::Condition {
     match requirement {
         Requirement::Key(condition) => encode_condition(condition),
-        Requirement::NoOtherKeys(range) => {
-            v1::Condition { key: Key::new(), must: Some(v1::condition::Must::NoOtherKeys(range_out(range))) }
-        }
+        Requirement::NoOtherKeys(range) => v1::Condition {
+            key: Key::new(),
+            must: Some(v1::condition::Must::NoOtherKeys(encode_range(range))),
+        },
     }
 }
 

@@ -7,7 +7,7 @@ use quorate_base::types::{ReplicaId, RequestId, ShardId, Timestamp, Ttl};
 
 use crate::error::{Error, Result};
 use crate::wire::convert::kv::requests::{decode_resume, decode_snapshot, encode_snapshot};
-use crate::wire::convert::{decode_range, range_out, required, sixteen_bytes};
+use crate::wire::convert::{decode_range, encode_range, required, sixteen_bytes};
 use crate::wire::proto::v1;
 use crate::wire::request::{Page, Unordered};
 
@@ -53,7 +53,7 @@ pub fn encode_scan_page(page: Page) -> v1::ScanResponse {
         unordered: page.unordered.is_some(),
         resume_key: page.unordered.and_then(|it| it.resume).unwrap_or_default(),
         items: items.collect(),
-        resume: page.rest.map(range_out),
+        resume: page.rest.map(encode_range),
         as_of: page.as_of.0,
         resume_as_of,
         resume_border,

@@ -10,7 +10,7 @@ use quorate_base::types::{ClusterId, KeyRange, Timestamp, Ttl};
 use crate::error::{Error, Result};
 use crate::wire::convert::kv::requests::ForCluster;
 use crate::wire::convert::{
-    KEYS_MAX, at_most, check_bound, cluster_bytes, decode_cluster_id, decode_range, range_out,
+    KEYS_MAX, at_most, check_bound, cluster_bytes, decode_cluster_id, decode_range, encode_range,
 };
 use crate::wire::proto::v1;
 
@@ -68,8 +68,8 @@ fn decode_age(field: &str, milliseconds: u32) -> Result<Duration> {
 pub fn encode_watch_shard(follow: WatchShard, cluster: Option<ClusterId>) -> v1::FollowRequest {
     let milliseconds = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
     v1::FollowRequest {
-        range: Some(range_out(follow.range)),
-        part: Some(range_out(follow.part)),
+        range: Some(encode_range(follow.range)),
+        part: Some(encode_range(follow.part)),
         after: follow.after.map(|after| after.0),
         wait_ms: milliseconds(follow.wait),
         age_max_ms: milliseconds(follow.age_max),

@@ -17,7 +17,7 @@ pub fn form_out(request: FormRequest) -> v1::FormRequest {
         list: sixteen_bytes(request.list.0),
         from: Some(initial_node_out(request.from)),
         confirmed: confirmed.map_or_else(Bytes::new, |hash| sixteen_bytes(hash.0)),
-        introduction: request.introduction.map(|it| introduction_out(*it)),
+        introduction: request.introduction.map(|it| encode_introduction(*it)),
     }
 }
 
@@ -31,10 +31,10 @@ pub fn form_of(request: v1::FormRequest) -> Result<FormRequest> {
     })
 }
 
-fn introduction_out(introduction: Introduction) -> v1::Introduction {
+fn encode_introduction(introduction: Introduction) -> v1::Introduction {
     v1::Introduction {
         cluster_id: sixteen_bytes(introduction.cluster.0),
-        member: Some(cluster::member_out(introduction.member)),
+        member: Some(cluster::encode_member(introduction.member)),
         starts: introduction.starts.iter().map(|start| start.0).collect(),
         only_asked: introduction.dry_run,
         addresses_hash: introduction.addresses_hash,
@@ -51,18 +51,18 @@ fn decode_introduction(introduction: v1::Introduction) -> Result<Introduction> {
     })
 }
 
-fn welcome_out(welcome: Welcome) -> v1::Welcome {
+fn encode_welcome(welcome: Welcome) -> v1::Welcome {
     let objection = welcome.objection.map(|objection| {
         let (member, outdated) = match objection {
             Objection::Runs(member) => (member, false),
             Objection::Outdated(member) => (member, true),
         };
-        v1::Objection { member: Some(cluster::member_out(member)), outdated }
+        v1::Objection { member: Some(cluster::encode_member(member)), outdated }
     });
     v1::Welcome {
-        from: Some(introduction_out(welcome.from)),
+        from: Some(encode_introduction(welcome.from)),
         objection,
-        members: welcome.members.into_iter().map(cluster::member_out).collect(),
+        members: welcome.members.into_iter().map(cluster::encode_member).collect(),
     }
 }
 
@@ -91,7 +91,7 @@ pub fn formed_out(response: FormResponse) -> v1::FormResponse {
                 token,
                 cluster_id: sixteen_bytes(cluster.0),
                 founders: initial_nodes.into_iter().map(initial_node_out).collect(),
-                welcome: welcome.map(|welcome| welcome_out(*welcome)),
+                welcome: welcome.map(|welcome| encode_welcome(*welcome)),
             })
         }
     };

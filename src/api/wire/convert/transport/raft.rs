@@ -68,7 +68,7 @@ pub fn append_out(append: AppendRequest) -> v1::Entries {
     v1::Entries {
         vote: Some(vote_out(append.vote)),
         previous: append.previous.map(position_out),
-        entries: append.entries.into_iter().map(entry_out).collect(),
+        entries: append.entries.into_iter().map(encode_entry).collect(),
         committed: append.committed.map(position_out),
     }
 }
@@ -100,7 +100,7 @@ fn check_no_gap(mut previous: Option<Position>, entries: &[LogEntry]) -> Result<
     Ok(())
 }
 
-fn entry_out(entry: LogEntry) -> v1::Entry {
+fn encode_entry(entry: LogEntry) -> v1::Entry {
     let (kind, payload) = match entry.payload {
         Payload::Blank => (v1::PayloadKind::Blank, Bytes::new()),
         Payload::Command(bytes) => (v1::PayloadKind::Command, bytes),

@@ -5,7 +5,7 @@ use quorate_base::types::{ReplicaId, ShardId, Timestamp};
 
 use crate::error::{Error, Result};
 use crate::wire::convert::transport::raft::{position_of, position_out};
-use crate::wire::convert::{cluster, decode_range, range_out, required};
+use crate::wire::convert::{cluster, decode_range, encode_range, required};
 use crate::wire::proto::v1;
 use crate::wire::request::{
     Check, CheckResult, CreateReplica, Creation, HashedRange, MembershipStatus, ReplicaName,
@@ -96,7 +96,7 @@ pub fn check_out(name: ReplicaName, check: Check) -> v1::CheckReplicaRequest {
     let check = match check {
         Check::RollingHashes => parts::Check::Chains(parts::Chains {}),
         Check::RangeHash(hashed) => parts::Check::Portion(parts::Portion {
-            range: Some(range_out(hashed.range)),
+            range: Some(encode_range(hashed.range)),
             as_of: hashed.as_of.0,
             floor: hashed.floor.0,
         }),
