@@ -15,8 +15,8 @@
 //!
 //! There are no assertions about entries, since a failing one would stop every replica for ever. A problem
 //! that every replica observes alike is returned as an answer. A problem that only this replica may have
-//! (failed engine, unknown command) ends the replica. If a write finds an undecodable record, the write is
-//! skipped as a whole and the replica is quarantined.
+//! must not become an answer. If a write or a step of a transaction cannot read a record, the replica is
+//! quarantined. Any other such problem, for example an unknown command, ends the replica.
 
 use bytes::Bytes;
 

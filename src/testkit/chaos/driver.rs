@@ -131,7 +131,7 @@ async fn run_plan(
 }
 
 /// The keys at which shards may be split: between kinds of keys, inside some kinds, and once inside a group
-/// of keys that is written together, so that writes across shards are rejected.
+/// of keys that is written together, so that some writes span shards.
 fn split_keys(mix: &mix::Options) -> Vec<Key> {
     let layout = Layout::new(&mix.prefix);
     let registers = mix.counts.registers;

@@ -3,7 +3,7 @@
 //! The goals are handled one after the other, the most urgent first ([`Goal`]). Each one examines the shards
 //! that have no operator in progress or planned yet, so a shard has one operator at a time. Planned operators
 //! and those in progress count as done for everything that is planned after them. So two shards are not both
-//! moved to the node with the most free space, and a plan one second later is empty unless something has
+//! moved to the node with the emptiest disk, and a plan one second later is empty unless something has
 //! changed.
 //!
 //! `round.rs` calls the planner with a view from `view.rs`. The steps are:

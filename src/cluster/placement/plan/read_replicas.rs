@@ -4,7 +4,7 @@
 //! ones are added first. The others are removed when their replacements have their data, so that a replacement leaves no gap.
 //! Each action ends at once: no other change of the shard waits while a read replica receives its data.
 //!
-//! Read replicas are not moved for balance. They only count for the bytes of their nodes.
+//! Read replicas are not moved for balance. They count for the bytes and the load of their nodes.
 
 use quorate_base::types::NodeId;
 use quorate_base::types::operator::Action;

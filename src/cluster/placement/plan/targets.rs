@@ -1,6 +1,6 @@
 //! Which node gets a new replica. Pure.
 //!
-//! The zone with the fewest replicas of the shard comes first, then the node with the most free disk space.
+//! The zone with the fewest replicas of the shard comes first, then the node that uses the smallest share of its disk.
 //! If the best node has reached its limit of incoming replicas or has not reported the size of its disk yet,
 //! the replica waits for it; in a worse zone it would have to be moved again. Nodes that are slow, have a
 //! wrong clock or broken links, or recently did not accept the replica are used only when no other node is suitable, since a
@@ -24,7 +24,7 @@ pub(super) struct Targets {
 }
 
 impl Targets {
-    /// The node with the most free disk space that is below its limit of incoming replicas.
+    /// The node with the emptiest disk among those below their limit of incoming replicas.
     pub(super) fn best(self) -> Result<NodeId, Hold> {
         self.best
     }

@@ -111,7 +111,8 @@ impl Merges {
     ///
     /// # Errors
     /// `StaleEpoch` if one of the shards has changed since the merge was planned; `Unavailable` with the
-    /// reason if the merge is impossible now or was cancelled. The shards are unchanged then.
+    /// reason if the merge is impossible now or was cancelled. The shards are unchanged then, unless the
+    /// cancellation itself failed: see `end_merge`.
     pub async fn merge(&self, plan: MergePlan) -> Result<ShardDescriptor> {
         let left = self.registry.shard(plan.left)?;
         let _driving = self.start_driving(plan.left, left.group())?;
