@@ -33,7 +33,7 @@ pub(super) struct Call {
 /// The end of an optional call.
 pub(super) const NEVER: Moment = Moment(u64::MAX);
 
-/// What must hold for a key.
+/// A requirement: what must hold for a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Need {
     Absent,
@@ -68,12 +68,12 @@ impl Need {
     }
 
     /// Whether a key with this value can meet the requirement. Ignores the version.
-    pub(super) fn allows_value(self, held: u32) -> bool {
+    pub(super) fn allows_value(self, actual: u32) -> bool {
         match self {
             Need::Absent => false,
             Need::Present | Need::Version { .. } => true,
-            Need::Exactly { value, .. } | Need::Value { value } => value == held,
-            Need::NotValue { value, .. } => value != held,
+            Need::Exactly { value, .. } | Need::Value { value } => value == actual,
+            Need::NotValue { value, .. } => value != actual,
         }
     }
 
@@ -113,6 +113,13 @@ impl Effect {
             Effect::Delete => None,
         }
     }
+
+    fn with_slot(self, slot_of: &mut impl FnMut(u32) -> u32) -> Effect {
+        match self {
+            Effect::Put { value, slot } => Effect::Put { value, slot: slot.map(slot_of) },
+            Effect::Delete => self,
+        }
+    }
 }
 
 /// Deletes at least one and at most `limit` of the existing keys, starting with the first. The number depends
@@ -124,7 +131,7 @@ pub(super) struct RangeDelete {
 }
 
 impl RangeDelete {
-    /// The keys whose absence lets it reach further ones: none, unless it can stop at its limit.
+    /// The keys whose absence lets the delete reach later keys. Empty if the limit covers the whole range.
     pub(super) fn limited_by(&self) -> &[usize] {
         if self.keys.len() > self.limit as usize { &self.keys } else { &[] }
     }
@@ -151,33 +158,32 @@ impl Call {
     /// Converts the call to the numbers of a part, without the keys that the part does not have.
     fn within(&self, key_of: impl Fn(usize) -> Option<usize>, slot_of: &mut impl FnMut(u32) -> u32) -> Call {
         let keys_of = |keys: &[usize]| keys.iter().filter_map(|key| key_of(*key)).collect::<Vec<_>>();
-        let needs = self.needs.iter();
-        let needs = needs.filter_map(|(key, need)| Some((key_of(*key)?, *need)));
-        let needs = needs.collect::<Vec<_>>();
-        let effects = self.effects.iter();
-        let effects = effects.filter_map(|(key, effect)| Some((key_of(*key)?, *effect)));
-        let effects = effects.collect::<Vec<_>>();
-        // A count is only meaningful for all of its keys.
-        let count = self.count.as_ref().map(|count| Count { keys: keys_of(&count.keys), count: count.count });
-        let was_counted = self.count.as_ref().map_or(0, |count| count.keys.len());
-        Call {
-            needs: needs.into_iter().map(|(key, need)| (key, need.with_slot(slot_of))).collect(),
-            count: count.filter(|count| count.keys.len() == was_counted),
-            effects: effects
-                .into_iter()
-                .map(|(key, effect)| match effect {
-                    Effect::Put { value, slot } => {
-                        (key, Effect::Put { value, slot: slot.map(&mut *slot_of) })
-                    }
-                    Effect::Delete => (key, Effect::Delete),
-                })
-                .collect(),
-            range_delete: self.range_delete.as_ref().map(|range_delete| RangeDelete {
-                keys: keys_of(&range_delete.keys),
-                limit: range_delete.limit,
-            }),
-            ..*self
+
+        let mut needs = Vec::new();
+        for (key, need) in &self.needs {
+            if let Some(key) = key_of(*key) {
+                needs.push((key, need.with_slot(slot_of)));
+            }
         }
+
+        let mut effects = Vec::new();
+        for (key, effect) in &self.effects {
+            if let Some(key) = key_of(*key) {
+                effects.push((key, effect.with_slot(slot_of)));
+            }
+        }
+
+        // A count is only meaningful for all of its keys.
+        let count = self.count.as_ref().and_then(|count| {
+            let keys = keys_of(&count.keys);
+            if keys.len() == count.keys.len() { Some(Count { keys, count: count.count }) } else { None }
+        });
+
+        let range_delete = self
+            .range_delete
+            .as_ref()
+            .map(|delete| RangeDelete { keys: keys_of(&delete.keys), limit: delete.limit });
+        Call { needs, count, effects, range_delete, ..*self }
     }
 }
 
@@ -190,20 +196,21 @@ pub(super) struct Names {
 }
 
 /// Reduces the calls to the given sorted keys and renumbers them.
-pub(super) fn gather(names: &Names, calls: &[Call], keys: &[usize]) -> (Names, Vec<Call>) {
-    let mut gathered =
+pub(super) fn restrict_to_keys(names: &Names, calls: &[Call], keys: &[usize]) -> (Names, Vec<Call>) {
+    let mut restricted =
         Names { keys: keys.iter().map(|key| names.keys[*key].clone()).collect(), slots: Vec::new() };
     let mut slots = HashMap::new();
     let mut slot_of = |slot: u32| {
         *slots.entry(slot).or_insert_with(|| {
-            gathered.slots.push(names.slots[slot as usize]);
-            gathered.slots.len() as u32 - 1
+            restricted.slots.push(names.slots[slot as usize]);
+            restricted.slots.len() as u32 - 1
         })
     };
     let key_of = |key: usize| keys.binary_search(&key).ok();
+
     let calls =
         calls.iter().map(|call| call.within(key_of, &mut slot_of)).filter(|call| !call.is_empty()).collect();
-    (gathered, calls)
+    (restricted, calls)
 }
 
 impl Call {

@@ -1,4 +1,6 @@
 //! Converts requests and answers into requirements and effects on keys. Pure.
+//!
+//! `call` defines the result. `groups` then splits the calls into parts.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -15,13 +17,16 @@ use crate::observed::{Answer, Asked, Observed, condition_at, range_against, valu
 /// Splits the history into parts without common keys.
 pub(super) fn parts(history: &[Observed]) -> Vec<Part> {
     let mut compiler = Compiler::new(history);
-    let calls: Vec<Call> =
-        history.iter().enumerate().filter_map(|(source, observed)| compiler.call(source, observed)).collect();
+    let calls: Vec<Call> = history
+        .iter()
+        .enumerate()
+        .filter_map(|(source, observed)| compiler.compile_request(source, observed))
+        .collect();
     split(&compiler.names, calls)
 }
 
 /// What the answer of a write implies for its effect.
-pub(super) enum Effective<'o> {
+pub(super) enum WriteResult<'o> {
     /// The write took effect.
     Done { version: Timestamp, deleted: u32, resume: Option<&'o Key> },
     /// The write did not take effect, because a condition failed.
@@ -33,16 +38,16 @@ pub(super) enum Effective<'o> {
 }
 
 /// Interprets the answer of a write.
-pub(super) fn effective(answer: &Answer) -> Effective<'_> {
+pub(super) fn write_result(answer: &Answer) -> WriteResult<'_> {
     match answer {
         Answer::Wrote(WriteAnswer::Done { version, deleted, resume, .. }, _) => {
-            Effective::Done { version: *version, deleted: *deleted, resume: resume.as_ref() }
+            WriteResult::Done { version: *version, deleted: *deleted, resume: resume.as_ref() }
         }
         Answer::Wrote(WriteAnswer::ConditionFailed { condition, actual }, _) => {
-            Effective::Failed { condition: *condition, actual: *actual }
+            WriteResult::Failed { condition: *condition, actual: *actual }
         }
-        Answer::Refused => Effective::Nothing,
-        Answer::Found(..) | Answer::Scanned { .. } | Answer::Unknown => Effective::Unknown,
+        Answer::Refused => WriteResult::Nothing,
+        Answer::Found(..) | Answer::Scanned { .. } | Answer::Unknown => WriteResult::Unknown,
     }
 }
 
@@ -51,6 +56,7 @@ pub(super) fn last_of_each_key(operations: &[Mutation]) -> BTreeMap<&Key, &Mutat
     operations.iter().map(|operation| (operation.key(), operation)).collect()
 }
 
+/// Converts requests into calls, and assigns numbers to their keys, versions and values.
 struct Compiler {
     names: Names,
     slots: HashMap<(usize, Timestamp), u32>,
@@ -59,7 +65,7 @@ struct Compiler {
 
 impl Compiler {
     fn new(history: &[Observed]) -> Compiler {
-        let keys: BTreeSet<&Key> = history.iter().flat_map(named).collect();
+        let keys: BTreeSet<&Key> = history.iter().flat_map(named_keys).collect();
         Compiler {
             names: Names { keys: keys.into_iter().cloned().collect(), slots: Vec::new() },
             slots: HashMap::new(),
@@ -67,7 +73,8 @@ impl Compiler {
         }
     }
 
-    fn call(&mut self, source: usize, observed: &Observed) -> Option<Call> {
+    /// Returns `None` if the request is not part of the order.
+    fn compile_request(&mut self, source: usize, observed: &Observed) -> Option<Call> {
         let mut call = Call {
             source,
             began: observed.began,
@@ -79,30 +86,29 @@ impl Compiler {
             range_delete: None,
             hint: Timestamp::ZERO,
         };
-        let is_told = match (&observed.asked, &observed.answer) {
+
+        match (&observed.asked, &observed.answer) {
             (Asked::Get { key, read: ReadKind::Linearizable }, Answer::Found(found, answered)) => {
                 call.hint = answered.as_of;
                 let key = self.key(key);
-                let need = self.found(key, found.as_ref());
+                let need = self.read_need(key, found.as_ref());
                 call.needs.push((key, need));
-                true
             }
             (
                 Asked::Scan { read: ReadKind::Linearizable, .. },
                 Answer::Scanned { entries, covered, answered },
             ) => {
                 call.hint = answered.as_of;
-                call.needs = self.scanned(entries, covered);
-                true
+                call.needs = self.scan_needs(entries, covered);
             }
-            (Asked::Write(write), answer) => self.write(&mut call, write, &effective(answer)),
+            (Asked::Write(write), answer) => return self.compile_write(call, write, answer),
             // `follower` checks follower reads. A read without an answer implies nothing.
-            (Asked::Get { .. } | Asked::Scan { .. }, _) => false,
-        };
-        is_told.then_some(call)
+            (Asked::Get { .. } | Asked::Scan { .. }, _) => return None,
+        }
+        Some(call)
     }
 
-    fn found(&mut self, key: usize, found: Option<&Versioned>) -> Need {
+    fn read_need(&mut self, key: usize, found: Option<&Versioned>) -> Need {
         match found {
             None => Need::Absent,
             Some(versioned) => {
@@ -111,88 +117,111 @@ impl Compiler {
         }
     }
 
-    fn scanned(&mut self, entries: &[KeyValue], covered: &KeyRange) -> Vec<(usize, Need)> {
+    /// A scan reads every key of the range that it covered. The keys that it did not return were absent.
+    fn scan_needs(&mut self, entries: &[KeyValue], covered: &KeyRange) -> Vec<(usize, Need)> {
         let entries: BTreeMap<&Key, &Versioned> =
             entries.iter().map(|entry| (&entry.key, &entry.versioned)).collect();
-        let shown = entries.keys().map(|key| self.key(key));
-        let keys: BTreeSet<usize> = self.keys_in(covered).chain(shown).collect();
+        let returned = entries.keys().map(|key| self.key(key));
+        let keys: BTreeSet<usize> = self.keys_in(covered).chain(returned).collect();
+
         keys.into_iter()
             .map(|key| {
                 let found = entries.get(&self.names.keys[key]).copied();
-                (key, self.found(key, found))
+                (key, self.read_need(key, found))
             })
             .collect()
     }
 
-    /// Adds what is known about a write. Returns false if the answer implies nothing.
-    fn write(&mut self, call: &mut Call, write: &Write, outcome: &Effective<'_>) -> bool {
-        if let Effective::Unknown = outcome {
-            call.is_optional = true;
-            call.ended = NEVER;
-            call.hint = Timestamp::MAX;
+    /// Completes the call of a write. Returns `None` if the answer implies nothing.
+    fn compile_write(&mut self, mut call: Call, write: &Write, answer: &Answer) -> Option<Call> {
+        match write_result(answer) {
+            WriteResult::Nothing => return None,
+            WriteResult::Unknown => self.add_unknown_write(&mut call, write),
+            WriteResult::Done { version, deleted, resume } => {
+                call.hint = version;
+                self.add_done_write(&mut call, write, version, resume);
+                self.require_deleted(&mut call, deleted);
+            }
+            WriteResult::Failed { condition, actual } => {
+                return self.compile_failed_write(call, write, condition, actual);
+            }
         }
-        match (&write.kind, outcome) {
-            (_, Effective::Nothing) => false,
-            (WriteKind::Keys { .. } | WriteKind::WithRanges { .. }, Effective::Unknown) => {
-                self.hold_all(call, write);
-                self.operate(call, write.operations(), None);
-                true
+        Some(call)
+    }
+
+    fn add_unknown_write(&mut self, call: &mut Call, write: &Write) {
+        call.is_optional = true;
+        call.ended = NEVER;
+        call.hint = Timestamp::MAX;
+
+        match &write.kind {
+            WriteKind::Keys { .. } | WriteKind::WithRanges { .. } => {
+                self.require_all(call, write);
+                self.add_effects(call, write.operations(), None);
             }
-            (
-                WriteKind::Keys { .. } | WriteKind::WithRanges { .. },
-                Effective::Done { version, deleted, .. },
-            ) => {
-                self.hold_all(call, write);
-                self.operate(call, write.operations(), Some(*version));
-                self.deleted(call, *deleted);
-                call.hint = *version;
-                true
-            }
-            (WriteKind::Keys { conditions, .. }, Effective::Failed { condition, actual }) => {
-                call.hint = *actual;
-                let number = *condition as usize;
-                let Some(failed) = conditions.get(number) else {
-                    return false;
-                };
-                self.hold(call, &conditions[..number]);
-                self.failed(call, failed, *actual);
-                call.needs.sort_by_key(|(key, _)| *key);
-                true
-            }
-            (WriteKind::WithRanges { .. }, Effective::Failed { condition, actual }) => {
-                call.hint = *actual;
-                let Some(failed) = condition_at(write, *condition) else {
-                    return false;
-                };
-                self.failed(call, failed, *actual);
-                true
-            }
-            (WriteKind::Range { range, limit }, Effective::Unknown) => {
+            WriteKind::Range { range, limit } => {
                 call.range_delete = Some(RangeDelete { keys: self.keys_in(range).collect(), limit: *limit });
-                true
             }
-            (WriteKind::Range { range, .. }, Effective::Done { version, deleted, resume }) => {
-                let reached =
-                    KeyRange { start: range.start.clone(), end: resume.or(range.end.as_ref()).cloned() };
-                let keys: Vec<usize> = self.keys_in(&reached).collect();
-                call.effects = keys.iter().map(|key| (*key, Effect::Delete)).collect();
-                call.hint = *version;
-                self.deleted(call, *deleted);
-                true
-            }
-            (WriteKind::Range { .. }, Effective::Failed { .. }) => false,
         }
     }
 
-    /// Adds that all requirements of a write hold.
-    fn hold_all(&mut self, call: &mut Call, write: &Write) {
+    fn add_done_write(&mut self, call: &mut Call, write: &Write, version: Timestamp, resume: Option<&Key>) {
+        match &write.kind {
+            WriteKind::Keys { .. } | WriteKind::WithRanges { .. } => {
+                self.require_all(call, write);
+                self.add_effects(call, write.operations(), Some(version));
+            }
+            WriteKind::Range { range, .. } => {
+                // A range delete that stopped early covers only the keys before `resume`.
+                let end = resume.or(range.end.as_ref()).cloned();
+                let covered = KeyRange { start: range.start.clone(), end };
+                call.effects = self.keys_in(&covered).map(|key| (key, Effect::Delete)).collect();
+            }
+        }
+    }
+
+    /// A write whose condition failed is a read. Returns `None` unless `condition` is the number of a condition on
+    /// a key: the answer for a failed range does not say which key existed.
+    fn compile_failed_write(
+        &mut self,
+        mut call: Call,
+        write: &Write,
+        condition: u32,
+        actual: Timestamp,
+    ) -> Option<Call> {
+        call.hint = actual;
+
+        match &write.kind {
+            WriteKind::Keys { conditions, .. } => {
+                let index = condition as usize;
+                let failed = conditions.get(index)?;
+                self.require_conditions(&mut call, &conditions[..index]);
+                self.require_failure(&mut call, failed, actual);
+                call.needs.sort_by_key(|(key, _)| *key);
+            }
+            WriteKind::WithRanges { .. } => {
+                // With ranges, the conditions before the failed one need not hold.
+                let failed = condition_at(write, condition)?;
+                self.require_failure(&mut call, failed, actual);
+            }
+            WriteKind::Range { .. } => return None,
+        }
+        Some(call)
+    }
+
+    /// Requires that all conditions of a write hold, and that its ranges have no other keys.
+    fn require_all(&mut self, call: &mut Call, write: &Write) {
         let inside: BTreeSet<usize> = write.ranges().flat_map(|(_, range)| self.keys_in(range)).collect();
         let others = inside.into_iter().filter(|key| range_against(write, &self.names.keys[*key]).is_some());
         call.needs.extend(others.map(|key| (key, Need::Absent)));
-        self.hold(call, write.conditions().map(|(_, condition)| condition));
+        self.require_conditions(call, write.conditions().map(|(_, condition)| condition));
     }
 
-    fn hold<'c>(&mut self, call: &mut Call, conditions: impl IntoIterator<Item = &'c Condition>) {
+    fn require_conditions<'c>(
+        &mut self,
+        call: &mut Call,
+        conditions: impl IntoIterator<Item = &'c Condition>,
+    ) {
         for condition in conditions {
             let key = self.key(condition.key());
             let need = match condition {
@@ -206,7 +235,8 @@ impl Compiler {
         call.needs.sort_by_key(|(key, _)| *key);
     }
 
-    fn failed(&mut self, call: &mut Call, condition: &Condition, actual: Timestamp) {
+    /// Requires the state that a failed condition reported. `actual` is zero if the key was absent.
+    fn require_failure(&mut self, call: &mut Call, condition: &Condition, actual: Timestamp) {
         let key = self.key(condition.key());
         let need = if actual == Timestamp::ZERO {
             Need::Absent
@@ -220,7 +250,7 @@ impl Compiler {
         call.needs.push((key, need));
     }
 
-    fn operate(&mut self, call: &mut Call, operations: &[Mutation], version: Option<Timestamp>) {
+    fn add_effects(&mut self, call: &mut Call, operations: &[Mutation], version: Option<Timestamp>) {
         // Every put has a version. `contradictions` reports answers without one.
         let version = version.filter(|version| *version != Timestamp::ZERO);
         for (key, operation) in last_of_each_key(operations) {
@@ -237,10 +267,11 @@ impl Compiler {
     }
 
     /// Adds what the number of deleted keys implies.
-    fn deleted(&mut self, call: &mut Call, deleted: u32) {
-        let deletes = call.effects.iter();
-        let deletes = deletes.filter(|(_, effect)| *effect == Effect::Delete);
+    fn require_deleted(&mut self, call: &mut Call, deleted: u32) {
+        let deletes = call.effects.iter().filter(|(_, effect)| *effect == Effect::Delete);
         let keys: Vec<usize> = deletes.map(|(key, _)| *key).collect();
+
+        // Only a count of none or all shows which keys existed.
         match deleted as usize {
             0 => {
                 call.needs.extend(keys.iter().map(|key| (*key, Need::Absent)));
@@ -273,22 +304,22 @@ impl Compiler {
         let slots = &mut self.names.slots;
         *self.slots.entry((key, version)).or_insert_with(|| {
             slots.push(version);
-            number(slots.len() - 1)
+            to_u32(slots.len() - 1)
         })
     }
 
     fn value(&mut self, value: &Value) -> u32 {
-        let next = number(self.values.len());
+        let next = to_u32(self.values.len());
         *self.values.entry(value.clone()).or_insert(next)
     }
 }
 
-fn number(count: usize) -> u32 {
+fn to_u32(count: usize) -> u32 {
     u32::try_from(count).expect("a history fits into memory")
 }
 
 /// All keys that a request and its answer name individually.
-fn named(observed: &Observed) -> Vec<&Key> {
+fn named_keys(observed: &Observed) -> Vec<&Key> {
     let mut keys: Vec<&Key> = match &observed.asked {
         Asked::Get { key, .. } => vec![key],
         Asked::Scan { .. } => Vec::new(),

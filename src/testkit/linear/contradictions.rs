@@ -10,13 +10,13 @@ use quorate_base::types::request::{
 };
 use quorate_base::types::{Key, KeyRange, RequestId, Timestamp, Value};
 
-use crate::linear::compile::{Effective, effective, last_of_each_key};
+use crate::linear::compile::{WriteResult, last_of_each_key, write_result};
 use crate::linear::show;
 use crate::observed::{Answer, Asked, Moment, Observed, condition_at, value_left};
 
 /// Merges requests with the same request id, which are attempts of the same write. The first final answer
 /// counts. Records contradicting answers.
-pub(super) fn one_per_id(history: &[Observed], contradictions: &mut Vec<String>) -> Vec<Observed> {
+pub(super) fn merge_attempts(history: &[Observed], contradictions: &mut Vec<String>) -> Vec<Observed> {
     let mut indexes: HashMap<RequestId, usize> = HashMap::new();
     let mut merged: Vec<Observed> = Vec::with_capacity(history.len());
     for observed in history {
@@ -29,15 +29,18 @@ pub(super) fn one_per_id(history: &[Observed], contradictions: &mut Vec<String>)
             merged.push(observed.clone());
             continue;
         };
+
         let first = &mut merged[*index];
         if first.asked != observed.asked {
-            contradictions
-                .push(format!("two different writes with the same request id: {}", both(first, observed)));
+            contradictions.push(format!(
+                "two different writes with the same request id: {}",
+                show_both(first, observed)
+            ));
         }
         match (outcome_of(first), outcome_of(observed)) {
             (Some(one), Some(other)) if one != other => {
                 contradictions
-                    .push(format!("two outcomes for the same request id: {}", both(first, observed)));
+                    .push(format!("two outcomes for the same request id: {}", show_both(first, observed)));
             }
             (Some(_), Some(_)) => first.ended = first.ended.min(observed.ended),
             (None, Some(_)) => {
@@ -58,23 +61,25 @@ fn outcome_of(observed: &Observed) -> Option<&WriteAnswer> {
     }
 }
 
-fn both(first: &Observed, second: &Observed) -> String {
+fn show_both(first: &Observed, second: &Observed) -> String {
     format!("{} / {}", show::line(first), show::line(second))
 }
 
 /// Records all contradictions between requests and answers.
 pub(super) fn check(history: &[Observed], contradictions: &mut Vec<String>) {
     for observed in history {
-        let message = alone(observed);
-        contradictions.extend(message.map(|message| format!("{message}: {}", show::line(observed))));
+        if let Some(message) = check_request(observed) {
+            contradictions.push(format!("{message}: {}", show::line(observed)));
+        }
     }
+
     check_unique_versions(history, contradictions);
     check_read_values(history, contradictions);
     check_rising_versions(history, contradictions);
 }
 
-/// Checks a request on its own.
-pub(super) fn alone(observed: &Observed) -> Option<&'static str> {
+/// Checks a request on its own. Returns what is wrong with its answer, if anything.
+pub(super) fn check_request(observed: &Observed) -> Option<&'static str> {
     if observed.ended < observed.began {
         return Some("ended before it began");
     }
@@ -82,34 +87,34 @@ pub(super) fn alone(observed: &Observed) -> Option<&'static str> {
         (_, Answer::Unknown | Answer::Refused) => None,
         (Asked::Get { .. }, Answer::Found(..)) => None,
         (Asked::Scan { range, limit, reverse, .. }, Answer::Scanned { entries, covered, .. }) => {
-            scan(range, *limit, *reverse, entries, covered)
+            check_scan(range, *limit, *reverse, entries, covered)
         }
-        (Asked::Write(write), Answer::Wrote(outcome, _)) => wrote(write, outcome),
+        (Asked::Write(write), Answer::Wrote(outcome, _)) => check_write(write, outcome),
         (Asked::Get { .. } | Asked::Scan { .. } | Asked::Write(_), _) => {
             Some("the answer does not match the request")
         }
     }
 }
 
-fn scan(
+fn check_scan(
     range: &KeyRange,
     limit: u32,
     reverse: bool,
     entries: &[KeyValue],
     covered: &KeyRange,
 ) -> Option<&'static str> {
-    let begins = if reverse {
+    let starts_as_requested = if reverse {
         covered.end == range.end || covered.is_empty()
     } else {
         covered.start == range.start || covered.is_empty()
     };
-    let in_order = entries.windows(2).all(|pair| match reverse {
-        true => pair[0].key > pair[1].key,
-        false => pair[0].key < pair[1].key,
-    });
+    let in_order = entries
+        .windows(2)
+        .all(|pair| if reverse { pair[0].key > pair[1].key } else { pair[0].key < pair[1].key });
+
     if entries.len() > limit as usize {
         Some("more entries than requested")
-    } else if !range.covers(covered) || !begins {
+    } else if !range.covers(covered) || !starts_as_requested {
         Some("covers keys that were not requested")
     } else if !entries.iter().all(|entry| covered.contains(&entry.key)) {
         Some("an entry outside of the covered range")
@@ -120,7 +125,7 @@ fn scan(
     }
 }
 
-fn wrote(write: &Write, outcome: &WriteAnswer) -> Option<&'static str> {
+fn check_write(write: &Write, outcome: &WriteAnswer) -> Option<&'static str> {
     match (&write.kind, outcome) {
         (
             WriteKind::Keys { .. } | WriteKind::WithRanges { .. },
@@ -130,6 +135,7 @@ fn wrote(write: &Write, outcome: &WriteAnswer) -> Option<&'static str> {
             let deletes = last.values().filter(|last| matches!(last, Mutation::Delete { .. }));
             let deletes = deletes.count();
             let changed = deletes < last.len() || *deleted > 0;
+
             if *deleted as usize > deletes {
                 Some("more keys deleted than the request names")
             } else if changed != (*version != Timestamp::ZERO) {
@@ -150,27 +156,35 @@ fn wrote(write: &Write, outcome: &WriteAnswer) -> Option<&'static str> {
         (
             WriteKind::Keys { .. } | WriteKind::WithRanges { .. },
             WriteAnswer::ConditionFailed { condition, actual },
-        ) => match condition_at(write, *condition) {
-            None if write.ranges().any(|(number, _)| number == *condition) => {
-                (*actual == Timestamp::ZERO).then_some("a range failed without the version of a key")
-            }
-            None => Some("the reported condition does not exist"),
-            Some(failed) => held(failed, *actual),
-        },
+        ) => check_failed_condition(write, *condition, *actual),
         (WriteKind::Range { .. }, WriteAnswer::ConditionFailed { .. }) => {
             Some("a range delete has no condition that could fail")
         }
     }
 }
 
-/// Whether a condition held although the answer says that it failed.
-fn held(condition: &Condition, actual: Timestamp) -> Option<&'static str> {
+/// Checks an answer that says that the requirement with this number failed at the version `actual`.
+fn check_failed_condition(write: &Write, number: u32, actual: Timestamp) -> Option<&'static str> {
+    let Some(condition) = condition_at(write, number) else {
+        let is_range = write.ranges().any(|(range_number, _)| range_number == number);
+        if !is_range {
+            return Some("the reported condition does not exist");
+        }
+        if actual == Timestamp::ZERO {
+            return Some("a range failed without the version of a key");
+        }
+        return None;
+    };
+
     let held = match condition {
         Condition::Version { version, .. } => actual == *version,
         Condition::Exists { .. } => actual != Timestamp::ZERO,
         Condition::Value { .. } => false,
     };
-    held.then_some("the condition held, but was reported as failed")
+    if held {
+        return Some("the condition held, but was reported as failed");
+    }
+    None
 }
 
 /// The keys and values that a write puts.
@@ -185,41 +199,44 @@ pub(super) fn puts(observed: &Observed) -> impl Iterator<Item = (&Key, &Value)> 
 
 /// Finds versions that two writes of the same key reported as their own.
 fn check_unique_versions(history: &[Observed], contradictions: &mut Vec<String>) {
-    let mut made: HashMap<(&Key, Timestamp), &Observed> = HashMap::new();
+    let mut creators: HashMap<(&Key, Timestamp), &Observed> = HashMap::new();
     for observed in history {
-        let Some(version) = made_version(observed) else {
+        let Some(version) = created_version(observed) else {
             continue;
         };
         let Asked::Write(write) = &observed.asked else {
             continue;
         };
+
         for key in write.operations().iter().map(Mutation::key) {
-            let before = made.insert((key, version), observed);
-            if let Some(before) = before.filter(|before| !std::ptr::eq(*before, observed)) {
+            let before = creators.insert((key, version), observed);
+            // One write may name a key twice.
+            if let Some(before) = before
+                && !std::ptr::eq(before, observed)
+            {
                 contradictions
-                    .push(format!("two writes reported the same version: {}", both(before, observed)));
+                    .push(format!("two writes reported the same version: {}", show_both(before, observed)));
                 break;
             }
         }
     }
 }
 
-pub(super) fn made_version(observed: &Observed) -> Option<Timestamp> {
-    match effective(&observed.answer) {
-        Effective::Done { version, .. } => Some(version).filter(|version| *version != Timestamp::ZERO),
-        Effective::Failed { .. } | Effective::Nothing | Effective::Unknown => None,
+pub(super) fn created_version(observed: &Observed) -> Option<Timestamp> {
+    match write_result(&observed.answer) {
+        WriteResult::Done { version, .. } => Some(version).filter(|version| *version != Timestamp::ZERO),
+        WriteResult::Failed { .. } | WriteResult::Nothing | WriteResult::Unknown => None,
     }
 }
 
 /// The keys and versions that a read with this consistency returned.
-pub(super) fn seen(observed: &Observed, kind: ReadKind) -> Vec<(&Key, &Versioned)> {
+pub(super) fn versions_read(observed: &Observed, kind: ReadKind) -> Vec<(&Key, &Versioned)> {
     match (&observed.asked, &observed.answer) {
         (Asked::Get { key, read }, Answer::Found(Some(found), _)) if *read == kind => {
             vec![(key, found)]
         }
         (Asked::Scan { read, .. }, Answer::Scanned { entries, .. }) if *read == kind => {
-            let entries = entries.iter();
-            entries.map(|entry| (&entry.key, &entry.versioned)).collect()
+            entries.iter().map(|entry| (&entry.key, &entry.versioned)).collect()
         }
         (Asked::Get { .. } | Asked::Scan { .. } | Asked::Write(_), _) => Vec::new(),
     }
@@ -244,101 +261,126 @@ impl<'h> Writers<'h> {
         let Some(writers) = self.0.get(&(key, &read.value)) else {
             return Some("a value that was never written");
         };
-        let happened = |observed: &&&Observed| match effective(&observed.answer) {
-            Effective::Done { .. } | Effective::Unknown => true,
-            Effective::Failed { .. } | Effective::Nothing => false,
+
+        let may_have_happened = |observed: &&&Observed| match write_result(&observed.answer) {
+            WriteResult::Done { .. } | WriteResult::Unknown => true,
+            WriteResult::Failed { .. } | WriteResult::Nothing => false,
         };
-        let mut writers = writers.iter().filter(happened).peekable();
+        let mut writers = writers.iter().filter(may_have_happened).peekable();
         if writers.peek().is_none() {
             return Some("the value of a write that did not take effect");
         }
+
         let mut writers = writers.filter(|observed| observed.began <= ended).peekable();
         if writers.peek().is_none() {
             return Some("a value that was written only later");
         }
-        let may_have_made = |observed: &&Observed| match effective(&observed.answer) {
-            Effective::Done { version, .. } => version == read.version,
-            Effective::Unknown => true,
-            Effective::Failed { .. } | Effective::Nothing => false,
+
+        let may_have_created = |observed: &&Observed| match write_result(&observed.answer) {
+            WriteResult::Done { version, .. } => version == read.version,
+            WriteResult::Unknown => true,
+            WriteResult::Failed { .. } | WriteResult::Nothing => false,
         };
-        let is_explained = writers.any(may_have_made);
-        (!is_explained).then_some("a version that differs from the one reported for the write")
+        if !writers.any(may_have_created) {
+            return Some("a version that differs from the one reported for the write");
+        }
+        None
     }
 }
 
+/// Finds values and versions that linearizable reads returned, but that no write can explain.
 fn check_read_values(history: &[Observed], contradictions: &mut Vec<String>) {
     let writers = Writers::of(history);
     for observed in history {
-        for (key, read) in seen(observed, ReadKind::Linearizable) {
-            let contradiction = writers.contradiction(key, read, observed.ended);
-            contradictions
-                .extend(contradiction.map(|message| format!("{message}: {}", show::line(observed))));
+        for (key, read) in versions_read(observed, ReadKind::Linearizable) {
+            if let Some(message) = writers.contradiction(key, read, observed.ended) {
+                contradictions.push(format!("{message}: {}", show::line(observed)));
+            }
         }
     }
 }
 
 /// A version of a key that a request read or created.
 struct ObservedVersion<'h> {
+    key: &'h Key,
     version: Timestamp,
-    made: bool,
+    is_created: bool,
     observed: &'h Observed,
 }
 
 /// Finds versions of a key that fall over time.
 fn check_rising_versions(history: &[Observed], contradictions: &mut Vec<String>) {
-    let mut keys: BTreeMap<&Key, Vec<ObservedVersion<'_>>> = BTreeMap::new();
-    for observed in history {
-        for (key, version, made) in observed_versions(observed) {
-            let observed_version = ObservedVersion { version, made, observed };
-            keys.entry(key).or_default().push(observed_version);
-        }
+    let mut by_key: BTreeMap<&Key, Vec<ObservedVersion<'_>>> = BTreeMap::new();
+    for version in history.iter().flat_map(observed_versions) {
+        by_key.entry(version.key).or_default().push(version);
     }
-    for observed_versions in keys.values_mut() {
-        observed_versions.sort_by_key(|observed_version| observed_version.observed.began);
-        let mut ends: Vec<usize> = (0..observed_versions.len()).collect();
-        ends.sort_by_key(|at| observed_versions[*at].observed.ended);
-        let mut ends = ends.into_iter().peekable();
-        let mut highest: Option<&ObservedVersion<'_>> = None;
-        for observed_version in observed_versions.iter() {
-            while let Some(at) =
-                ends.next_if(|at| observed_versions[*at].observed.ended < observed_version.observed.began)
-            {
-                if highest.is_none_or(|highest| observed_versions[at].version > highest.version) {
-                    highest = Some(&observed_versions[at]);
-                }
+
+    for versions in by_key.values_mut() {
+        versions.sort_by_key(|version| version.observed.began);
+        check_versions_of_key(versions, contradictions);
+    }
+}
+
+/// Compares each version of one key with the highest version among the requests that ended before its request
+/// began. Concurrent requests may have versions in any order. Records only the first contradiction.
+fn check_versions_of_key(by_start: &[ObservedVersion<'_>], contradictions: &mut Vec<String>) {
+    let mut by_end: Vec<&ObservedVersion<'_>> = by_start.iter().collect();
+    by_end.sort_by_key(|version| version.observed.ended);
+    let mut by_end = by_end.into_iter().peekable();
+
+    let mut highest: Option<&ObservedVersion<'_>> = None;
+    for current in by_start {
+        while let Some(earlier) = by_end.next_if(|other| other.observed.ended < current.observed.began) {
+            if highest.is_none_or(|highest| earlier.version > highest.version) {
+                highest = Some(earlier);
             }
-            let Some(before) = highest else {
-                continue;
-            };
-            let falls = observed_version.version < before.version;
-            if falls || (observed_version.made && observed_version.version == before.version) {
-                let requests = both(before.observed, observed_version.observed);
-                contradictions.push(format!("versions of a key do not rise over time: {requests}"));
-                break;
-            }
+        }
+        let Some(before) = highest else {
+            continue;
+        };
+
+        // A read may return the same version again, but a write must create a higher one.
+        let falls = current.version < before.version;
+        if falls || (current.is_created && current.version == before.version) {
+            let requests = show_both(before.observed, current.observed);
+            contradictions.push(format!("versions of a key do not rise over time: {requests}"));
+            return;
         }
     }
 }
 
-fn observed_versions(observed: &Observed) -> Vec<(&Key, Timestamp, bool)> {
-    let read = seen(observed, ReadKind::Linearizable).into_iter();
-    let mut found: Vec<_> = read.map(|(key, read)| (key, read.version, false)).collect();
+fn observed_versions(observed: &Observed) -> Vec<ObservedVersion<'_>> {
+    let mut found = Vec::new();
+    for (key, read) in versions_read(observed, ReadKind::Linearizable) {
+        found.push(ObservedVersion { key, version: read.version, is_created: false, observed });
+    }
     let Asked::Write(write) = &observed.asked else {
         return found;
     };
-    match effective(&observed.answer) {
-        Effective::Done { version, .. } if version != Timestamp::ZERO => {
-            let puts = puts(observed).map(|(key, _)| (key, version, true));
-            found.extend(puts);
+
+    match write_result(&observed.answer) {
+        WriteResult::Done { version, .. } if version != Timestamp::ZERO => {
+            for (key, _) in puts(observed) {
+                found.push(ObservedVersion { key, version, is_created: true, observed });
+            }
             if let [Mutation::Delete { key }] = write.operations() {
-                found.push((key, version, true));
+                found.push(ObservedVersion { key, version, is_created: true, observed });
             }
         }
-        Effective::Failed { condition, actual } if actual != Timestamp::ZERO => {
-            let failed = condition_at(write, condition);
-            found.extend(failed.map(|failed| (failed.key(), actual, false)));
+        WriteResult::Failed { condition, actual } if actual != Timestamp::ZERO => {
+            if let Some(failed) = condition_at(write, condition) {
+                found.push(ObservedVersion {
+                    key: failed.key(),
+                    version: actual,
+                    is_created: false,
+                    observed,
+                });
+            }
         }
-        Effective::Done { .. } | Effective::Failed { .. } | Effective::Nothing | Effective::Unknown => {}
+        WriteResult::Done { .. }
+        | WriteResult::Failed { .. }
+        | WriteResult::Nothing
+        | WriteResult::Unknown => {}
     }
     found
 }

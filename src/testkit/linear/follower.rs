@@ -9,26 +9,27 @@ use std::collections::HashMap;
 use quorate_base::types::request::{Mutation, ReadKind};
 use quorate_base::types::{Key, Timestamp};
 
-use crate::linear::compile::{Effective, effective};
-use crate::linear::contradictions::{Writers, seen};
+use crate::linear::compile::{WriteResult, write_result};
+use crate::linear::contradictions::{Writers, versions_read};
 use crate::linear::show;
 use crate::observed::{Asked, Observed};
 
 /// Returns the violations found.
 pub fn check_followers(history: &[Observed]) -> Vec<String> {
     let writers = Writers::of(history);
-    let makers = makers(history);
+    let creators = creators(history);
+
     let mut contradictions = Vec::new();
     for observed in history {
-        let read = seen(observed, ReadKind::Follower);
+        let read = versions_read(observed, ReadKind::Follower);
         for (key, found) in &read {
-            let contradiction = writers.contradiction(key, found, observed.ended);
-            contradictions.extend(
-                contradiction.map(|message| format!("follower read: {message}: {}", show::line(observed))),
-            );
+            if let Some(message) = writers.contradiction(key, found, observed.ended) {
+                contradictions.push(format!("follower read: {message}: {}", show::line(observed)));
+            }
         }
+
         let versions = read.iter().map(|(key, found)| (*key, found.version));
-        if is_torn(&versions.collect::<Vec<_>>(), &makers) {
+        if is_torn(&versions.collect::<Vec<_>>(), &creators) {
             contradictions
                 .push(format!("follower read: returned only a part of a write: {}", show::line(observed)));
         }
@@ -36,19 +37,20 @@ pub fn check_followers(history: &[Observed]) -> Vec<String> {
     contradictions
 }
 
-type Makers<'h> = HashMap<(&'h Key, Timestamp), &'h Observed>;
+/// The write that reported each version of each key.
+type Creators<'h> = HashMap<(&'h Key, Timestamp), &'h Observed>;
 
-fn makers(history: &[Observed]) -> Makers<'_> {
-    let mut makers = HashMap::new();
+fn creators(history: &[Observed]) -> Creators<'_> {
+    let mut creators = HashMap::new();
     for observed in history {
-        let Effective::Done { version, .. } = effective(&observed.answer) else {
+        let WriteResult::Done { version, .. } = write_result(&observed.answer) else {
             continue;
         };
         for key in keys_put(observed) {
-            makers.insert((key, version), observed);
+            creators.insert((key, version), observed);
         }
     }
-    makers
+    creators
 }
 
 fn keys_put(observed: &Observed) -> Vec<&Key> {
@@ -61,15 +63,15 @@ fn keys_put(observed: &Observed) -> Vec<&Key> {
 
 /// Whether the read returned one key of a multi-key write together with an older value of another key of the
 /// same write.
-fn is_torn(read: &[(&Key, Timestamp)], makers: &Makers<'_>) -> bool {
-    let shown: HashMap<&Key, Timestamp> = read.iter().copied().collect();
+fn is_torn(read: &[(&Key, Timestamp)], creators: &Creators<'_>) -> bool {
+    let returned: HashMap<&Key, Timestamp> = read.iter().copied().collect();
     read.iter().any(|(key, version)| {
-        let Some(newer) = makers.get(&(*key, *version)) else {
+        let Some(newer) = creators.get(&(*key, *version)) else {
             return false;
         };
         keys_put(newer).into_iter().any(|other| {
-            let beside = shown.get(other).and_then(|version| makers.get(&(other, *version)));
-            beside.is_some_and(|older| older.ended < newer.began)
+            let other_creator = returned.get(other).and_then(|version| creators.get(&(other, *version)));
+            other_creator.is_some_and(|older| older.ended < newer.began)
         })
     })
 }

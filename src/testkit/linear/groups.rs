@@ -2,68 +2,90 @@
 
 use std::collections::BTreeMap;
 
-use crate::linear::call::{Call, Effect, Names, Need, gather};
+use crate::linear::call::{Call, Effect, Names, Need, restrict_to_keys};
 use crate::linear::part::Part;
 
-/// Splits calls into parts without common keys. Keys are connected if one call uses both. A key that is never
-/// written is always absent, so reading it connects nothing.
+/// Splits calls into parts without common keys. Keys are connected if one call uses both.
 pub(super) fn split(names: &Names, mut calls: Vec<Call>) -> Vec<Part> {
-    let mut is_put = vec![false; names.keys.len()];
+    let key_count = names.keys.len();
+    remove_unwritten_keys(&mut calls, key_count);
+
+    let mut connected = UnionFind { parents: (0..key_count).collect() };
+    for call in &calls {
+        for pair in call.keys().windows(2) {
+            connected.union(pair[0], pair[1]);
+        }
+    }
+
+    let mut groups: BTreeMap<usize, KeyGroup> = BTreeMap::new();
+    for key in 0..key_count {
+        let root = connected.find(key);
+        groups.entry(root).or_default().keys.push(key);
+    }
+    for call in calls {
+        if let Some(first) = call.keys().first() {
+            let root = connected.find(*first);
+            let group = groups.get_mut(&root).expect("every key has its group");
+            group.calls.push(call);
+        }
+    }
+
+    let mut parts = Vec::new();
+    for group in groups.into_values().filter(|group| !group.calls.is_empty()) {
+        let (names, calls) = restrict_to_keys(names, &group.calls, &group.keys);
+        parts.push(Part::new(names, calls));
+    }
+    parts
+}
+
+/// A key that no call puts is always absent, so deleting it or finding it absent need not connect any keys.
+fn remove_unwritten_keys(calls: &mut [Call], key_count: usize) {
+    let mut is_put = vec![false; key_count];
     for (key, effect) in calls.iter().flat_map(|call| &call.effects) {
         is_put[*key] |= *effect != Effect::Delete;
     }
-    for call in &mut calls {
+
+    for call in calls {
         call.needs.retain(|(key, need)| *need != Need::Absent || is_put[*key]);
         call.effects.retain(|(key, _)| is_put[*key]);
         if let Some(range_delete) = &mut call.range_delete {
             range_delete.keys.retain(|key| is_put[*key]);
         }
         // A count of keys that were never written is wrong and must be reported, so it is kept.
-        if let Some(count) = call.count.as_mut().filter(|count| count.keys.iter().any(|key| is_put[*key])) {
+        if let Some(count) = &mut call.count
+            && count.keys.iter().any(|key| is_put[*key])
+        {
             count.keys.retain(|key| is_put[*key]);
         }
     }
-    let mut groups = Groups((0..names.keys.len()).collect());
-    for call in &calls {
-        let keys = call.keys();
-        keys.windows(2).for_each(|pair| groups.join(pair[0], pair[1]));
-    }
-    let mut parts: BTreeMap<usize, (Vec<usize>, Vec<Call>)> = BTreeMap::new();
-    for key in 0..names.keys.len() {
-        let group = groups.of(key);
-        parts.entry(group).or_default().0.push(key);
-    }
-    for call in calls {
-        if let Some(first) = call.keys().first() {
-            let group = groups.of(*first);
-            let part = parts.get_mut(&group).expect("every key has its group");
-            part.1.push(call);
-        }
-    }
-    let filled = parts.into_values().filter(|(_, calls)| !calls.is_empty());
-    filled
-        .map(|(keys, calls)| {
-            let (names, calls) = gather(names, &calls, &keys);
-            Part::new(names, calls)
-        })
-        .collect()
 }
 
-/// A union-find structure. Each key points to another key of its group, or to itself.
-struct Groups(Vec<usize>);
+/// Connected keys and the calls that use them.
+#[derive(Default)]
+struct KeyGroup {
+    keys: Vec<usize>,
+    calls: Vec<Call>,
+}
 
-impl Groups {
-    fn of(&mut self, key: usize) -> usize {
+/// Disjoint groups of keys. Each key points to another key of its group, or to itself.
+struct UnionFind {
+    parents: Vec<usize>,
+}
+
+impl UnionFind {
+    /// Returns the root of the key's group. Halves the path to the root, so that later lookups are faster.
+    fn find(&mut self, key: usize) -> usize {
         let mut at = key;
-        while self.0[at] != at {
-            self.0[at] = self.0[self.0[at]];
-            at = self.0[at];
+        while self.parents[at] != at {
+            self.parents[at] = self.parents[self.parents[at]];
+            at = self.parents[at];
         }
         at
     }
 
-    fn join(&mut self, left: usize, linearizable: usize) {
-        let (left, linearizable) = (self.of(left), self.of(linearizable));
-        self.0[left] = linearizable;
+    fn union(&mut self, left: usize, right: usize) {
+        let left_root = self.find(left);
+        let right_root = self.find(right);
+        self.parents[left_root] = right_root;
     }
 }

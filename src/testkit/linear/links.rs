@@ -1,9 +1,10 @@
 //! A linked list whose members can be removed and restored in constant time. Pure.
 
-/// A list of call numbers. Members must be restored in the opposite order of their removal.
+/// A list of call numbers. Members must be restored in the opposite order of their removal, because
+/// a removed member keeps its links. One extra index at the end is both the head and the tail of the list.
 pub(super) struct Links {
     next: Vec<usize>,
-    last: Vec<usize>,
+    previous: Vec<usize>,
 }
 
 impl Links {
@@ -11,14 +12,15 @@ impl Links {
     pub(super) fn of(members: impl Iterator<Item = bool>) -> Links {
         let members: Vec<bool> = members.collect();
         let end = members.len();
-        let mut links = Links { next: vec![end; end + 1], last: vec![end; end + 1] };
-        let mut last = end;
+        let mut links = Links { next: vec![end; end + 1], previous: vec![end; end + 1] };
+
+        let mut previous = end;
         for number in (0..end).filter(|number| members[*number]) {
-            links.next[last] = number;
-            links.last[number] = last;
-            last = number;
+            links.next[previous] = number;
+            links.previous[number] = previous;
+            previous = number;
         }
-        links.last[end] = last;
+        links.previous[end] = previous;
         links
     }
 
@@ -29,14 +31,16 @@ impl Links {
     }
 
     pub(super) fn remove(&mut self, number: usize) {
-        let (last, next) = (self.last[number], self.next[number]);
-        self.next[last] = next;
-        self.last[next] = last;
+        let previous = self.previous[number];
+        let next = self.next[number];
+        self.next[previous] = next;
+        self.previous[next] = previous;
     }
 
     pub(super) fn put_back(&mut self, number: usize) {
-        let (last, next) = (self.last[number], self.next[number]);
-        self.next[last] = number;
-        self.last[next] = number;
+        let previous = self.previous[number];
+        let next = self.next[number];
+        self.next[previous] = number;
+        self.previous[next] = number;
     }
 }

@@ -28,7 +28,7 @@
 //!
 //! Linearizability is local (the same paper): a history is linearizable if its parts for single keys are
 //! (Horn and Kroening, Faster Linearizability Checking via P-Compositionality). Writes of several keys, range
-//! deletes and scans connect their keys. `compile` therefore splits a history into one part for each group of
+//! deletes and scans connect their keys. `groups` therefore splits a history into one part for each group of
 //! connected keys.
 //!
 //! Each part is searched with the algorithm of Wing and Gong (Testing and Verifying Concurrent Objects):
@@ -40,6 +40,17 @@
 //! If a part is not ordered quickly, smaller subsets are searched first: the requests around the place where
 //! the search failed, then each key alone. If a subset has no order, the part has none. This is found faster
 //! and the result is easier to read.
+//!
+//! # Steps
+//!
+//! The input is a list of requests with their answers, as `observed.rs` defines them. [`check`] runs these steps:
+//!
+//! 1. `contradictions` merges the attempts of each write, and finds answers that are wrong in any order.
+//! 2. `follower` checks the reads from followers.
+//! 3. `compile` converts each request into a `call`: requirements and effects on keys.
+//! 4. `groups` splits the calls into parts, and `part` builds the lookup tables of each part.
+//! 5. `search` looks for an order of each part. `configuration` holds the state of the current attempt.
+//! 6. If a part has no order, `shrink` reduces it to a few requests, and `show` formats them.
 //!
 //! # Result
 //!
@@ -155,15 +166,17 @@ pub struct Unordered {
 /// Checks a history. Its requests may be in any order.
 pub fn check(history: &[Observed], options: &Options) -> CheckResult {
     let mut contradictions = Vec::new();
-    let history = contradictions::one_per_id(history, &mut contradictions);
+    let history = contradictions::merge_attempts(history, &mut contradictions);
     contradictions::check(&history, &mut contradictions);
     contradictions.extend(check_followers(&history));
+
     let mut counts = Counts {
         requests: history.len(),
-        unknown: history.iter().filter(|o| o.answer == Answer::Unknown).count(),
+        unknown: history.iter().filter(|observed| observed.answer == Answer::Unknown).count(),
         ..Counts::default()
     };
-    let (mut no_order, mut undecided) = (Vec::new(), Vec::new());
+    let mut no_order = Vec::new();
+    let mut undecided = Vec::new();
     for part in compile::parts(&history) {
         counts.parts += 1;
         match check_part(part, options, &mut counts) {
@@ -172,6 +185,7 @@ pub fn check(history: &[Observed], options: &Options) -> CheckResult {
             PartResult::LimitReached(part) => undecided.push(part.names.keys[0].clone()),
         }
     }
+
     if !no_order.is_empty() || !contradictions.is_empty() {
         let shown = no_order.iter().take(UNORDERED_MAX);
         return CheckResult::Violated(Violation {
@@ -181,10 +195,10 @@ pub fn check(history: &[Observed], options: &Options) -> CheckResult {
             unordered_parts: no_order.len(),
         });
     }
-    match undecided.is_empty() {
-        true => CheckResult::Linearizable(counts),
-        false => CheckResult::Inconclusive { counts, keys: undecided },
+    if !undecided.is_empty() {
+        return CheckResult::Inconclusive { counts, keys: undecided };
     }
+    CheckResult::Linearizable(counts)
 }
 
 enum PartResult {
@@ -201,54 +215,79 @@ const BACKTRACKS_MAX: u64 = 1_000;
 const WINDOW_MIN: usize = 128;
 const WINDOW_MAX: usize = 8_192;
 
+/// Searches one part for an order, and adds the placements to `counts`.
 fn check_part(part: Part, options: &Options, counts: &mut Counts) -> PartResult {
-    let mut run = |part: &Part, limits: Limits| {
-        let mut search = Search::new(part, limits);
-        let outcome = search.run();
-        counts.placements += search.placements;
-        (outcome, search.obstacle())
-    };
-    let all = options.limits();
-    let few = Limits { backtracks: BACKTRACKS_MAX, ..all };
-    let (outcome, obstacle) = run(&part, few);
-    match outcome {
+    let full_limits = options.limits();
+    let quick_limits = Limits { backtracks: BACKTRACKS_MAX, ..full_limits };
+
+    // A linearizable part needs almost no backtracking, so a quick search usually decides.
+    let quick = run_search(&part, quick_limits, counts);
+    match quick.outcome {
         Outcome::Ordered => return PartResult::Ordered,
         Outcome::NoOrder => return PartResult::NoOrder(part),
         Outcome::LimitReached => {}
     }
-    let mut size = WINDOW_MIN;
-    while size <= WINDOW_MAX.min(part.calls.len()) {
-        let window = shrink::window(&part, obstacle, size);
-        if run(&window, few).0 == Outcome::NoOrder {
-            return PartResult::NoOrder(window);
-        }
-        size *= 4;
+
+    if let Some(subset) = find_unordered_subset(&part, quick.obstacle, quick_limits, counts) {
+        return PartResult::NoOrder(subset);
     }
-    for key in 0..part.names.keys.len() {
-        let alone = part.of_key(key);
-        if run(&alone, few).0 == Outcome::NoOrder {
-            return PartResult::NoOrder(alone);
-        }
-    }
-    match run(&part, all).0 {
+
+    match run_search(&part, full_limits, counts).outcome {
         Outcome::Ordered => PartResult::Ordered,
         Outcome::NoOrder => PartResult::NoOrder(part),
         Outcome::LimitReached => PartResult::LimitReached(part),
     }
 }
 
+/// Searches growing windows around the call `obstacle`, then each key alone. A subset without an order proves
+/// that the part has none.
+fn find_unordered_subset(part: &Part, obstacle: usize, limits: Limits, counts: &mut Counts) -> Option<Part> {
+    let mut size = WINDOW_MIN;
+    while size <= WINDOW_MAX.min(part.calls.len()) {
+        let window = shrink::window(part, obstacle, size);
+        if run_search(&window, limits, counts).outcome == Outcome::NoOrder {
+            return Some(window);
+        }
+        size *= 4;
+    }
+
+    for key in 0..part.names.keys.len() {
+        let single_key = part.of_key(key);
+        if run_search(&single_key, limits, counts).outcome == Outcome::NoOrder {
+            return Some(single_key);
+        }
+    }
+    None
+}
+
+struct SearchResult {
+    outcome: Outcome,
+    /// The call that the search could not get past.
+    obstacle: usize,
+}
+
+fn run_search(part: &Part, limits: Limits, counts: &mut Counts) -> SearchResult {
+    let mut search = Search::new(part, limits);
+    let outcome = search.run();
+    counts.placements += search.placements;
+    SearchResult { outcome, obstacle: search.obstacle() }
+}
+
 /// Number of failed orders that are explained.
 const DEAD_ENDS_MAX: usize = 3;
 
+/// Shrinks a part that has no order, and searches it again to record the longest failed orders.
 fn explain(part: &Part, history: &[Observed], options: &Options) -> Unordered {
     let part = shrink::shrink(part, options.limits());
     let mut search = Search::new(&part, options.limits());
     search.dead_ends = Some(Vec::new());
     let outcome = search.run();
     assert!(outcome == Outcome::NoOrder, "a shrunk part has no order");
+
     let mut dead_ends = search.dead_ends.unwrap_or_default();
     dead_ends.sort_by_key(|dead_end| std::cmp::Reverse(dead_end.order.len()));
     dead_ends.truncate(DEAD_ENDS_MAX);
+
     let calls = part.calls.iter();
     Unordered {
         requests: calls.clone().map(|call| history[call.source].clone()).collect(),
@@ -286,6 +325,7 @@ impl fmt::Display for Violation {
         if self.contradictions.len() > CONTRADICTIONS_MAX {
             writeln!(f, "and {} more", self.contradictions.len() - CONTRADICTIONS_MAX)?;
         }
+
         for unordered in &self.unordered {
             writeln!(f, "no order of these requests explains their answers:")?;
             for line in &unordered.lines {

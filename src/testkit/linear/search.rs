@@ -10,6 +10,9 @@
 //! - After a choice failed, the search only tries calls whose order matters for the failed one, directly or
 //!   through other calls (a persistent set: Godefroid, Partial-Order Methods for the Verification of
 //!   Concurrent Systems). All others can just as well be placed later.
+//!
+//! To *place* a call is to append it to the order; `configuration` does that. A call is *current* if it started
+//! early enough to be next.
 
 use std::collections::HashSet;
 
@@ -59,7 +62,9 @@ pub(super) struct Obstacle {
 pub(super) struct Search<'p> {
     part: &'p Part,
     configuration: Configuration<'p>,
+    /// The order so far.
     path: Vec<Placed>,
+    /// The fingerprints of configurations that cannot be completed.
     failed: HashSet<u128>,
     /// How often a call was placed.
     pub(super) placements: u64,
@@ -75,7 +80,7 @@ pub(super) struct Search<'p> {
 /// A placed call.
 struct Placed {
     number: usize,
-    mark: UndoPoint,
+    undo_point: UndoPoint,
     /// `None` if the call was placed without a choice.
     choice: Option<Choice>,
 }
@@ -113,6 +118,7 @@ impl<'p> Search<'p> {
 
     /// Searches until there is a result. May be called only once.
     pub(super) fn run(&mut self) -> Outcome {
+        // Set after backtracking. `None` when the search has just entered a configuration.
         let mut tried = None;
         loop {
             if tried.is_none() {
@@ -124,11 +130,16 @@ impl<'p> Search<'p> {
             if self.placements > self.limits.placements || self.backtracks > self.limits.backtracks {
                 return Outcome::LimitReached;
             }
-            let is_known = tried.is_none() && self.failed.contains(&self.configuration.fingerprint());
-            if !is_known && self.place_next(tried.take()) {
-                continue;
+
+            let failed_before = tried.is_none() && self.failed.contains(&self.configuration.fingerprint());
+            if !failed_before {
+                let is_placed = self.place_next(tried.take());
+                if is_placed {
+                    continue;
+                }
             }
-            match self.take_back() {
+
+            match self.backtrack() {
                 Some(choice) => tried = Some(choice),
                 None => return Outcome::NoOrder,
             }
@@ -143,14 +154,13 @@ impl<'p> Search<'p> {
     /// Places current reads whose requirements are met. Each one may allow further calls to start.
     fn place_settled_reads(&mut self) {
         loop {
-            let horizon = self.configuration.horizon();
-            let began = self.configuration.required();
-            let began = began.take_while(|number| self.part.calls[*number].began <= horizon);
-            let reads = began.filter(|number| self.configuration.is_settled_read(*number));
+            let reads =
+                self.configuration.current().filter(|number| self.configuration.is_settled_read(*number));
             let reads: Vec<usize> = reads.collect();
             if reads.is_empty() {
                 return;
             }
+
             for number in reads {
                 let placed = self.place(number, 0);
                 assert!(placed.is_ok(), "a read whose requirements are met can be placed");
@@ -159,9 +169,9 @@ impl<'p> Search<'p> {
     }
 
     fn place(&mut self, number: usize, cleared: u32) -> Result<(), Blocked> {
-        let mark = self.configuration.place(number, cleared)?;
+        let undo_point = self.configuration.place(number, cleared)?;
         self.placements += 1;
-        self.path.push(Placed { number, mark, choice: None });
+        self.path.push(Placed { number, undo_point, choice: None });
         Ok(())
     }
 
@@ -173,6 +183,7 @@ impl<'p> Search<'p> {
             candidates.retain(|next| *next > tried.last && related.contains(&next.number));
         }
         candidates.sort_unstable();
+
         let is_first = tried.is_none();
         let related = tried.and_then(|tried| tried.related);
         for next in candidates {
@@ -183,6 +194,7 @@ impl<'p> Search<'p> {
                 return true;
             }
         }
+
         if is_first {
             self.note_dead_end();
         }
@@ -191,13 +203,13 @@ impl<'p> Search<'p> {
     }
 
     /// Returns to the last configuration with a choice.
-    fn take_back(&mut self) -> Option<Choice> {
+    fn backtrack(&mut self) -> Option<Choice> {
         while let Some(placed) = self.path.pop() {
-            self.configuration.take_back(placed.number, placed.mark);
+            self.configuration.take_back(placed.number, placed.undo_point);
             if let Some(mut choice) = placed.choice {
                 self.backtracks += 1;
                 if choice.related.is_none() {
-                    choice.related = Some(related(self.part, &self.configuration, placed.number));
+                    choice.related = Some(persistent_set(self.part, &self.configuration, placed.number));
                 }
                 return Some(choice);
             }
@@ -210,78 +222,97 @@ impl<'p> Search<'p> {
         let Some(dead_ends) = &mut self.dead_ends else {
             return;
         };
-        let horizon = self.configuration.horizon();
-        let began = self.configuration.required();
-        let began = began.take_while(|number| self.part.calls[*number].began <= horizon);
-        let began: Vec<usize> = began.collect();
+
+        let current: Vec<usize> = self.configuration.current().collect();
         let mut blocked = Vec::new();
-        for number in began {
+        for number in current {
             match self.configuration.place(number, 0) {
-                Ok(mark) => self.configuration.take_back(number, mark),
-                Err(reason) => blocked.push(Obstacle {
-                    number,
-                    readers: match reason {
+                Ok(undo_point) => self.configuration.take_back(number, undo_point),
+                Err(reason) => {
+                    let readers = match reason {
                         Blocked::Overwrites { key, .. } => self.configuration.readers(key, number),
                         Blocked::Unmet { .. } | Blocked::Miscounted { .. } => Vec::new(),
-                    },
-                    blocked: reason,
-                }),
+                    };
+                    blocked.push(Obstacle { number, blocked: reason, readers });
+                }
             }
         }
+
         dead_ends.push(DeadEnd { order: self.path.iter().map(|placed| placed.number).collect(), blocked });
     }
 }
 
 /// A set of calls that contains the first call of some valid order, if one exists. It consists of the start
 /// and of all calls that may come before a member and whose order relative to it matters.
-fn related(part: &Part, configuration: &Configuration<'_>, start: usize) -> HashSet<usize> {
+fn persistent_set(part: &Part, configuration: &Configuration<'_>, start: usize) -> HashSet<usize> {
     let first_return = configuration.first_return();
     let mut members = HashSet::from([start]);
-    let mut open = vec![start];
-    while let Some(member) = open.pop() {
-        let ended = part.calls[member].ended;
-        let mut add = |number: usize| {
+    let mut unvisited = vec![start];
+
+    while let Some(member) = unvisited.pop() {
+        if part.calls[member].ended == NEVER && members.insert(first_return) {
+            unvisited.push(first_return);
+        }
+
+        let conflicts = find_conflicts(part, configuration, member, &members);
+        for number in conflicts.current {
             if members.insert(number) {
-                open.push(number);
-            }
-        };
-        if ended == NEVER {
-            add(first_return);
-        }
-        let (mut later, mut now) = (false, Vec::new());
-        for number in configuration.required().take_while(|n| part.calls[*n].began <= ended) {
-            let may_matter = part.conflict(member, number) && !part.sees(number, member);
-            if part.calls[number].began <= configuration.horizon() {
-                now.extend(may_matter.then_some(number));
-            } else {
-                later |= may_matter;
-                // One such call is enough, since all of them wait for the same call.
-                if later || members.contains(&first_return) {
-                    break;
-                }
+                unvisited.push(number);
             }
         }
-        let optional = configuration.optional();
-        for number in optional.take_while(|n| part.calls[*n].began <= ended) {
-            if part.conflict(member, number) {
-                if part.calls[number].began <= configuration.horizon() {
-                    now.push(number);
-                } else {
-                    later = true;
-                }
-            }
-        }
-        let mut add = |number: usize| {
-            if members.insert(number) {
-                open.push(number);
-            }
-        };
-        now.into_iter().for_each(&mut add);
-        if later {
-            add(first_return);
+        // A call beyond the horizon must follow `first_return`, which therefore represents it in the set.
+        if conflicts.is_any_later && members.insert(first_return) {
+            unvisited.push(first_return);
         }
     }
     members
+}
+
+/// The remaining calls that may come before one call, and whose order relative to that call matters.
+#[derive(Default)]
+struct Conflicts {
+    /// The calls that may be next.
+    current: Vec<usize>,
+    /// Whether a call beyond the horizon was found.
+    is_any_later: bool,
+}
+
+fn find_conflicts(
+    part: &Part,
+    configuration: &Configuration<'_>,
+    member: usize,
+    members: &HashSet<usize>,
+) -> Conflicts {
+    let horizon = configuration.horizon();
+    let ended = part.calls[member].ended;
+    let may_come_before = |number: &usize| part.calls[*number].began <= ended;
+    let mut conflicts = Conflicts::default();
+
+    for number in configuration.required().take_while(may_come_before) {
+        // A call that reads a version that `member` created cannot come before `member`.
+        let may_matter = part.conflict(member, number) && !part.sees(number, member);
+        if part.calls[number].began > horizon {
+            conflicts.is_any_later |= may_matter;
+            // One call beyond the horizon is enough, since all of them wait for the first return.
+            if conflicts.is_any_later || members.contains(&configuration.first_return()) {
+                break;
+            }
+        } else if may_matter {
+            conflicts.current.push(number);
+        }
+    }
+
+    for number in configuration.optional().take_while(may_come_before) {
+        if !part.conflict(member, number) {
+            continue;
+        }
+        if part.calls[number].began > horizon {
+            conflicts.is_any_later = true;
+        } else {
+            conflicts.current.push(number);
+        }
+    }
+    conflicts
 }
 
 /// Collects the calls that may be next in a configuration.
@@ -300,13 +331,14 @@ impl<'p> Candidates<'_, 'p> {
         let mut candidates =
             Candidates { part, configuration, found: Vec::new(), seen: Vec::new(), enabling: Vec::new() };
         let horizon = configuration.horizon();
-        let began = |number: &usize| part.calls[*number].began <= horizon;
-        for number in configuration.required().take_while(began) {
+        let is_current = |number: &usize| part.calls[*number].began <= horizon;
+
+        for number in configuration.required().take_while(is_current) {
             candidates.add_required(number);
         }
-        for number in part.optional_wide.iter().copied().take_while(began) {
+        for number in part.optional_multi_key.iter().copied().take_while(is_current) {
             if !configuration.is_placed(number) {
-                candidates.add_wide(number);
+                candidates.add_multi_key(number);
             }
         }
         candidates.found
@@ -320,8 +352,12 @@ impl<'p> Candidates<'_, 'p> {
         if !self.has_optional() {
             return;
         }
+
         self.add_enabling(call, call.hint);
-        if let Some(count) = call.count.as_ref().filter(|_| !self.configuration.counts(call)) {
+        if let Some(count) = &call.count
+            && !self.configuration.count_matches(call)
+        {
+            // A put or a delete of any counted key may correct the count.
             for key in &count.keys {
                 self.add_optional(*key, None, call.hint);
             }
@@ -332,7 +368,7 @@ impl<'p> Candidates<'_, 'p> {
         self.configuration.optional().next().is_some()
     }
 
-    fn add_wide(&mut self, number: usize) {
+    fn add_multi_key(&mut self, number: usize) {
         let call = &self.part.calls[number];
         self.add_enabling(call, Timestamp::MAX);
         for key in call.range_delete.iter().flat_map(|range_delete| range_delete.limited_by()) {
@@ -341,16 +377,22 @@ impl<'p> Candidates<'_, 'p> {
         if !self.configuration.fits(number) {
             return;
         }
-        let cleared = call.range_delete.as_ref().map_or(0..=0, |range_delete| {
-            1..=self.configuration.there(&range_delete.keys).min(range_delete.limit)
-        });
-        let enabling = self.enabling.iter().filter(|(enabling, _)| *enabling == number);
-        let hint = enabling.map(|(_, hint)| *hint).min().unwrap_or(call.hint);
-        self.found.extend(cleared.map(|cleared| Candidate {
-            hint: if call.hint == Timestamp::MAX { hint } else { call.hint },
-            number,
-            cleared,
-        }));
+
+        let hint = if call.hint == Timestamp::MAX {
+            let needed_by = self.enabling.iter().filter(|(enabler, _)| *enabler == number);
+            needed_by.map(|(_, hint)| *hint).min().unwrap_or(Timestamp::MAX)
+        } else {
+            call.hint
+        };
+
+        // A range delete may have stopped after any number of keys, so each number is a candidate.
+        let cleared_counts = match &call.range_delete {
+            Some(range_delete) => {
+                1..=self.configuration.count_existing(&range_delete.keys).min(range_delete.limit)
+            }
+            None => 0..=0,
+        };
+        self.found.extend(cleared_counts.map(|cleared| Candidate { hint, number, cleared }));
     }
 
     /// Adds writes with an unknown outcome whose effect the call requires.
@@ -360,22 +402,16 @@ impl<'p> Candidates<'_, 'p> {
             let version = need.slot().map(|slot| self.part.names.slots[slot as usize]);
             let hint = version.unwrap_or(hint);
             self.add_optional(key, Some(need), hint);
-            for number in &self.part.optional_wide {
-                let call = &self.part.calls[*number];
-                let mut effects = call.effects.iter();
-                let range_delete = need == Need::Absent
-                    && call
-                        .range_delete
-                        .as_ref()
-                        .is_some_and(|range_delete| range_delete.keys.contains(&key));
-                if range_delete || effects.any(|(at, effect)| *at == key && leaves(self.part, *effect, need))
-                {
+
+            for number in &self.part.optional_multi_key {
+                if can_enable(self.part, &self.part.calls[*number], key, need) {
                     self.enabling.push((*number, hint));
                 }
             }
         }
     }
 
+    /// Adds the optional single-key writes of `key` that can meet `need`, or all of them if `need` is `None`.
     fn add_optional(&mut self, key: usize, need: Option<Need>, hint: Timestamp) {
         let part = self.part;
         for number in part.optional_on[key].iter().copied() {
@@ -383,10 +419,11 @@ impl<'p> Candidates<'_, 'p> {
             if call.began > self.configuration.horizon() {
                 return;
             }
-            let leaves = need.is_none_or(|need| leaves(part, call.effects[0].1, need));
-            if !leaves || self.configuration.is_placed(number) || self.seen.contains(&number) {
+            let is_useful = need.is_none_or(|need| can_meet(part, call.effects[0].1, need));
+            if !is_useful || self.configuration.is_placed(number) || self.seen.contains(&number) {
                 continue;
             }
+
             self.seen.push(number);
             if self.configuration.fits(number) {
                 self.found.push(Candidate {
@@ -401,8 +438,19 @@ impl<'p> Candidates<'_, 'p> {
     }
 }
 
+/// Whether `key` can meet the requirement as a result of this optional call.
+fn can_enable(part: &Part, call: &Call, key: usize, need: Need) -> bool {
+    if need == Need::Absent
+        && let Some(range_delete) = &call.range_delete
+        && range_delete.keys.contains(&key)
+    {
+        return true;
+    }
+    call.effects.iter().any(|(at, effect)| *at == key && can_meet(part, *effect, need))
+}
+
 /// Whether a key can meet the requirement after this effect of an optional call.
-fn leaves(part: &Part, effect: Effect, need: Need) -> bool {
+fn can_meet(part: &Part, effect: Effect, need: Need) -> bool {
     match effect {
         Effect::Delete => need == Need::Absent,
         Effect::Put { value, .. } => {

@@ -6,9 +6,9 @@ use quorate_base::types::request::{
 };
 
 use crate::linear::call::{Call, Need};
-use crate::linear::configuration::{Blocked, Held};
+use crate::linear::configuration::{Blocked, KeyState};
 use crate::linear::part::Part;
-use crate::linear::search::DeadEnd;
+use crate::linear::search::{DeadEnd, Obstacle};
 use crate::observed::{Answer, Asked, Moment, Observed, show};
 
 /// Maximum number of entries or operations shown per request.
@@ -26,6 +26,7 @@ pub(super) fn line_of(observed: &Observed, call: &Call, part: &Part) -> String {
         let at = part.names.keys.binary_search(key);
         at.is_ok_and(|at| call.needs.iter().any(|(needed, _)| *needed == at))
     };
+
     let mut text = answer(&observed.answer, matters);
     if let Answer::Scanned { .. } = observed.answer {
         let absent = call.needs.iter().filter(|(_, need)| *need == Need::Absent);
@@ -59,19 +60,21 @@ pub(super) fn asked(asked: &Asked) -> String {
         ReadKind::Follower => " from a follower",
         ReadKind::MaxStaleness(_) | ReadKind::After(_) | ReadKind::At(_) => " with a bound",
     };
+
     match asked {
         Asked::Get { key, read } => format!("get {}{}", show(key), from(read)),
         Asked::Scan { range, limit, reverse, read } => {
-            let check_rising_versions = if *reverse { " backwards" } else { "" };
-            format!("scan {range}{check_rising_versions} up to {limit}{}", from(read))
+            let direction = if *reverse { " backwards" } else { "" };
+            format!("scan {range}{direction} up to {limit}{}", from(read))
         }
         Asked::Write(write) => match &write.kind {
             WriteKind::Range { range, limit } => format!("delete {range} up to {limit}"),
             WriteKind::Keys { conditions, operations } => {
                 let operations = list(operations.iter().map(operation));
-                match conditions.is_empty() {
-                    true => operations,
-                    false => format!("{operations} if {}", list(conditions.iter().map(condition))),
+                if conditions.is_empty() {
+                    operations
+                } else {
+                    format!("{operations} if {}", list(conditions.iter().map(condition)))
                 }
             }
             WriteKind::WithRanges { requirements, operations } => {
@@ -158,38 +161,48 @@ fn list(items: impl Iterator<Item = String>) -> String {
 
 /// Explains why an order could not continue.
 pub(super) fn dead_end(dead_end: &DeadEnd, part: &Part, history: &[Observed]) -> String {
-    let request = |number: &usize| {
-        let observed = &history[part.calls[*number].source];
-        format!("client {}'s {}", observed.client, asked(&observed.asked))
+    let order = if dead_end.order.is_empty() {
+        "At the start".to_owned()
+    } else {
+        let placed = dead_end.order.iter().map(|number| call_name(*number, part, history));
+        format!("After {}", list(placed))
     };
-    let order = match dead_end.order.is_empty() {
-        true => "At the start".to_owned(),
-        false => format!("After {}", list(dead_end.order.iter().map(request))),
-    };
-    let blocked = dead_end.blocked.iter().map(|obstacle| {
-        let key = |key: &usize| show(&part.names.keys[*key]);
-        let request_of = request;
-        let request = request(&obstacle.number);
-        match &obstacle.blocked {
-            Blocked::Unmet { key: at, need, held } => {
-                let saw = saw(*need, part);
-                format!("{request} observed {} {saw}, but it is {}", key(at), holds(*held, part))
-            }
-            Blocked::Miscounted { counted, there } => {
-                format!("{request} counted {counted} keys, but {there} exist")
-            }
-            Blocked::Overwrites { key: at, held } => format!(
-                "{request} would change {}, but {} must still read it {}",
-                key(at),
-                list(obstacle.readers.iter().map(request_of)),
-                holds(*held, part)
-            ),
-        }
-    });
-    format!("{order}: {}.", blocked.collect::<Vec<_>>().join("; "))
+
+    let reasons: Vec<String> =
+        dead_end.blocked.iter().map(|blocked| obstacle(blocked, part, history)).collect();
+    format!("{order}: {}.", reasons.join("; "))
 }
 
-fn saw(need: Need, part: &Part) -> String {
+/// Explains why one call could not be placed.
+fn obstacle(obstacle: &Obstacle, part: &Part, history: &[Observed]) -> String {
+    let request = call_name(obstacle.number, part, history);
+
+    match obstacle.blocked {
+        Blocked::Unmet { key, need, state } => {
+            let key = show(&part.names.keys[key]);
+            let required = required_state(need, part);
+            let state = key_state(state, part);
+            format!("{request} observed {key} {required}, but it is {state}")
+        }
+        Blocked::Miscounted { counted, existing } => {
+            format!("{request} counted {counted} keys, but {existing} exist")
+        }
+        Blocked::Overwrites { key, state } => {
+            let key = show(&part.names.keys[key]);
+            let readers = list(obstacle.readers.iter().map(|number| call_name(*number, part, history)));
+            let state = key_state(state, part);
+            format!("{request} would change {key}, but {readers} must still read it {state}")
+        }
+    }
+}
+
+/// Names a call in a sentence: `client 3's get a`.
+fn call_name(number: usize, part: &Part, history: &[Observed]) -> String {
+    let observed = &history[part.calls[number].source];
+    format!("client {}'s {}", observed.client, asked(&observed.asked))
+}
+
+fn required_state(need: Need, part: &Part) -> String {
     match (need, need.slot().map(|slot| part.names.slots[slot as usize])) {
         (Need::Absent, _) => "absent".to_owned(),
         (_, Some(version)) => format!("at {version}"),
@@ -197,13 +210,13 @@ fn saw(need: Need, part: &Part) -> String {
     }
 }
 
-fn holds(held: Held, part: &Part) -> String {
-    match held {
-        Held::Absent => "absent".to_owned(),
-        Held::Known { slot, .. } => match part.names.slots.get(slot as usize) {
+fn key_state(state: KeyState, part: &Part) -> String {
+    match state {
+        KeyState::Absent => "absent".to_owned(),
+        KeyState::Known { slot, .. } => match part.names.slots.get(slot as usize) {
             Some(version) => format!("at {version}"),
             None => "at a version that no request returned".to_owned(),
         },
-        Held::Open { .. } => "at a version that no request has returned yet".to_owned(),
+        KeyState::Undetermined { .. } => "at a version that no request has returned yet".to_owned(),
     }
 }

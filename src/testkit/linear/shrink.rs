@@ -12,19 +12,20 @@
 //! smaller.
 
 use crate::linear::call::{Call, Effect, Need};
-use crate::linear::part::{Maker, Part};
+use crate::linear::part::{Creator, Part};
 use crate::linear::search::{Limits, Outcome, Search};
 
 /// Reduces a part that has no order. An attempt that reaches the limits counts as ordered.
 pub(super) fn shrink(part: &Part, limits: Limits) -> Part {
-    let is_stuck = |calls: Vec<Call>| {
+    let keep_if_unordered = |calls: Vec<Call>| {
         let part = Part::new(part.names.clone(), calls);
         let no_order = Search::new(&part, limits).run() == Outcome::NoOrder;
-        no_order.then_some(part.calls)
+        if no_order { Some(part.calls) } else { None }
     };
-    let calls = cut_end(part, &is_stuck);
-    let calls = leave_out_acts(calls, part, &is_stuck);
-    let calls = leave_out_needs(calls, &is_stuck);
+
+    let calls = shortest_prefix(part, &keep_if_unordered);
+    let calls = leave_out_calls(calls, part, &keep_if_unordered);
+    let calls = leave_out_needs(calls, &keep_if_unordered);
     Part::new(part.names.clone(), calls)
 }
 
@@ -37,11 +38,12 @@ pub(super) fn window(part: &Part, around: usize, count: usize) -> Part {
         is_kept[number] = true;
         let needed = part.calls[number].needs.iter().filter_map(|(_, need)| need.slot());
         for slot in needed {
-            if let Maker::One(maker) = part.makers[slot as usize] {
-                is_kept[maker] = true;
+            if let Creator::One(creator) = part.creators[slot as usize] {
+                is_kept[creator] = true;
             }
         }
     }
+
     let left_out = (0..part.calls.len()).filter(|number| !is_kept[*number]);
     let removed = Removed::of(left_out.map(|number| &part.calls[number]), part);
     let kept = (0..part.calls.len()).filter(|number| is_kept[*number]);
@@ -50,23 +52,28 @@ pub(super) fn window(part: &Part, around: usize, count: usize) -> Part {
 }
 
 /// The shortest prefix that has no order.
-fn cut_end(part: &Part, is_stuck: &impl Fn(Vec<Call>) -> Option<Vec<Call>>) -> Vec<Call> {
+fn shortest_prefix(part: &Part, keep_if_unordered: &impl Fn(Vec<Call>) -> Option<Vec<Call>>) -> Vec<Call> {
     let mut no_order = part.calls.clone();
-    let (mut ordered, mut end) = (0, no_order.len());
+    let mut ordered = 0;
+    let mut end = no_order.len();
+
     while end - ordered > 1 {
         let middle = ordered + (end - ordered) / 2;
-        match is_stuck(without(&part.calls, middle..part.calls.len(), part)) {
-            Some(calls) => (no_order, end) = (calls, middle),
+        match keep_if_unordered(without(&part.calls, middle..part.calls.len(), part)) {
+            Some(calls) => {
+                no_order = calls;
+                end = middle;
+            }
             None => ordered = middle,
         }
     }
     no_order
 }
 
-fn leave_out_acts(
+fn leave_out_calls(
     mut calls: Vec<Call>,
     part: &Part,
-    is_stuck: &impl Fn(Vec<Call>) -> Option<Vec<Call>>,
+    keep_if_unordered: &impl Fn(Vec<Call>) -> Option<Vec<Call>>,
 ) -> Vec<Call> {
     let mut size = calls.len().div_ceil(2);
     loop {
@@ -75,11 +82,12 @@ fn leave_out_acts(
         let mut end = calls.len();
         while end > 0 {
             let begin = end.saturating_sub(size);
-            if let Some(fewer) = is_stuck(without(&calls, begin..end, part)) {
+            if let Some(fewer) = keep_if_unordered(without(&calls, begin..end, part)) {
                 calls = fewer;
             }
             end = begin.min(calls.len());
         }
+
         if size == 1 && calls.len() == before {
             return calls;
         }
@@ -87,7 +95,10 @@ fn leave_out_acts(
     }
 }
 
-fn leave_out_needs(mut calls: Vec<Call>, is_stuck: &impl Fn(Vec<Call>) -> Option<Vec<Call>>) -> Vec<Call> {
+fn leave_out_needs(
+    mut calls: Vec<Call>,
+    keep_if_unordered: &impl Fn(Vec<Call>) -> Option<Vec<Call>>,
+) -> Vec<Call> {
     for number in 0..calls.len() {
         let mut size = calls[number].needs.len().div_ceil(2);
         while size > 0 {
@@ -97,7 +108,9 @@ fn leave_out_needs(mut calls: Vec<Call>, is_stuck: &impl Fn(Vec<Call>) -> Option
                 let mut fewer = calls.clone();
                 fewer[number].needs.drain(begin..end);
                 // The number of calls must stay the same, so that their indexes stay valid.
-                if let Some(fewer) = is_stuck(fewer).filter(|fewer| fewer.len() == calls.len()) {
+                if let Some(fewer) = keep_if_unordered(fewer)
+                    && fewer.len() == calls.len()
+                {
                     calls = fewer;
                 }
                 end = begin;
@@ -121,14 +134,14 @@ struct Removed {
     puts: Vec<Vec<(u32, Option<u32>)>>,
     /// For each key, whether a removed call may have deleted it.
     deleted: Vec<bool>,
-    deletes: bool,
+    has_deletes: bool,
 }
 
 impl Removed {
     fn of<'a>(calls: impl Iterator<Item = &'a Call>, part: &Part) -> Removed {
         let keys = part.names.keys.len();
         let mut removed =
-            Removed { puts: vec![Vec::new(); keys], deleted: vec![false; keys], deletes: false };
+            Removed { puts: vec![Vec::new(); keys], deleted: vec![false; keys], has_deletes: false };
         for call in calls {
             for (key, effect) in &call.effects {
                 match *effect {
@@ -140,29 +153,35 @@ impl Removed {
                 removed.deleted[*key] = true;
             }
         }
-        removed.deletes = removed.deleted.contains(&true);
+
+        removed.has_deletes = removed.deleted.contains(&true);
         removed
     }
 
+    /// Returns the call without the requirements that the removed calls may have met.
     fn weaken(&self, call: &Call, part: &Part) -> Call {
         let mut call = call.clone();
-        call.needs.retain(|(key, need)| !self.met(*key, *need, part));
+        call.needs.retain(|(key, need)| !self.may_have_met(*key, *need, part));
         call.count = call.count.filter(|count| {
             let mut keys = count.keys.iter();
             keys.all(|key| self.puts[*key].is_empty() && !self.deleted[*key])
         });
+
         // Keys that are no longer deleted may come before those that the range delete removed.
-        if let Some(range_delete) = call.range_delete.as_mut().filter(|_| self.deletes) {
+        if self.has_deletes
+            && let Some(range_delete) = &mut call.range_delete
+        {
             range_delete.limit = u32::MAX;
         }
         call
     }
 
     /// Whether a removed call may have met the requirement.
-    fn met(&self, key: usize, need: Need, part: &Part) -> bool {
+    fn may_have_met(&self, key: usize, need: Need, part: &Part) -> bool {
         if need == Need::Absent {
             return self.deleted[key];
         }
+
         // If a read returned the version of a removed put with a different value, or its value with a version
         // that no write reported, the requirement stays: it shows the contradiction.
         self.puts[key].iter().any(|(value, slot)| match need.slot() {

@@ -5,7 +5,7 @@ use quorate_base::env::rng::Seeded;
 use quorate_base::types::Timestamp;
 use quorate_base::types::request::{ReadKind, Versioned, WriteAnswer};
 
-use crate::linear::contradictions::{alone, made_version, puts, seen};
+use crate::linear::contradictions::{check_request, created_version, puts, versions_read};
 use crate::linear::sample::{Shape, sample};
 use crate::linear::tests::brute_force;
 use crate::linear::{CheckResult, Options, check};
@@ -23,7 +23,7 @@ fn the_checker_agrees_with_a_brute_force_checker() {
         for _ in 0..tampered {
             tamper(&mut history, &mut randomness);
         }
-        if history.iter().any(|observed| alone(observed).is_some()) {
+        if history.iter().any(|observed| check_request(observed).is_some()) {
             continue;
         }
         let expected = brute_force::is_linearizable(&history);
@@ -147,9 +147,9 @@ fn tamper(history: &mut [Observed], randomness: &mut Seeded) {
 fn versions(history: &[Observed]) -> Vec<Versioned> {
     let mut found = Vec::new();
     for observed in history {
-        let read = seen(observed, ReadKind::Linearizable).into_iter();
+        let read = versions_read(observed, ReadKind::Linearizable).into_iter();
         found.extend(read.map(|(_, versioned)| versioned.clone()));
-        let Some(version) = made_version(observed) else {
+        let Some(version) = created_version(observed) else {
             continue;
         };
         let written = puts(observed).map(|(_, value)| Versioned { value: value.clone(), version });

@@ -30,17 +30,17 @@ pub(super) fn history(text: &str) -> Vec<Observed> {
 
 fn observed(line: &str, number: u64) -> Observed {
     let (request, answer) = line.split_once("→").unwrap_or_else(|| panic!("no answer: {line}"));
-    let mut text_format: Vec<&str> = request.split_whitespace().collect();
-    let client = text_format.remove(0).parse().expect("a client");
-    let (began, ended) = text_format.remove(0).split_once('-').expect("times");
-    let number = match text_format[0].strip_prefix('#') {
+    let mut words: Vec<&str> = request.split_whitespace().collect();
+    let client = words.remove(0).parse().expect("a client");
+    let (began, ended) = words.remove(0).split_once('-').expect("times");
+    let number = match words[0].strip_prefix('#') {
         None => number + 1_000,
         Some(id) => {
-            text_format.remove(0);
+            words.remove(0);
             id.parse().expect("an id")
         }
     };
-    let asked = asked(&text_format, number);
+    let asked = asked(&words, number);
     let answer = answer_of(&asked, &answer.split_whitespace().collect::<Vec<_>>());
     Observed {
         client,
@@ -70,33 +70,33 @@ fn range(text: &str) -> KeyRange {
 }
 
 /// The word that follows `word`.
-fn after<'w>(text_format: &[&'w str], word: &str) -> Option<&'w str> {
-    let at = text_format.iter().position(|w| *w == word)?;
-    text_format.get(at + 1).copied()
+fn after<'w>(words: &[&'w str], word: &str) -> Option<&'w str> {
+    let at = words.iter().position(|w| *w == word)?;
+    words.get(at + 1).copied()
 }
 
-fn asked(text_format: &[&str], number: u64) -> Asked {
-    let read = match text_format.contains(&"follower") {
+fn asked(words: &[&str], number: u64) -> Asked {
+    let read = match words.contains(&"follower") {
         true => ReadKind::Follower,
         false => ReadKind::Linearizable,
     };
-    let limit = after(text_format, "limit").map_or(1_000, |limit| limit.parse().expect("a limit"));
+    let limit = after(words, "limit").map_or(1_000, |limit| limit.parse().expect("a limit"));
     let id = RequestId::new(number, [0; 10]);
-    if let Some(key) = after(text_format, "get") {
+    if let Some(key) = after(words, "get") {
         return Asked::Get { key: bytes(key), read };
     }
-    if let Some(keys) = after(text_format, "scan") {
-        return Asked::Scan { range: range(keys), limit, reverse: text_format.contains(&"reverse"), read };
+    if let Some(keys) = after(words, "scan") {
+        return Asked::Scan { range: range(keys), limit, reverse: words.contains(&"reverse"), read };
     }
-    let kind = match after(text_format, "clear") {
+    let kind = match after(words, "clear") {
         Some(keys) => WriteKind::Range { range: range(keys), limit },
-        None => keys_written(text_format),
+        None => keys_written(words),
     };
     Asked::Write(Write { id, kind })
 }
 
-fn keys_written(text_format: &[&str]) -> WriteKind {
-    let mut groups = text_format.split(|word| *word == "if");
+fn keys_written(words: &[&str]) -> WriteKind {
+    let mut groups = words.split(|word| *word == "if");
     let written = groups.next().expect("what is written");
     let conditions = groups.next().unwrap_or_default();
     let mut operations = Vec::new();
@@ -140,26 +140,26 @@ const ANSWERED: Answered = Answered {
     as_of: Timestamp::ZERO,
 };
 
-fn answer_of(asked: &Asked, text_format: &[&str]) -> Answer {
-    match text_format {
+fn answer_of(asked: &Asked, words: &[&str]) -> Answer {
+    match words {
         ["?"] => return Answer::Unknown,
         ["refused"] => return Answer::Refused,
         _ => {}
     }
     match asked {
         Asked::Get { .. } => {
-            let found = (text_format != ["none"]).then(|| versioned(text_format[0]));
+            let found = (words != ["none"]).then(|| versioned(words[0]));
             Answer::Found(found, ANSWERED)
         }
-        Asked::Scan { range, .. } => scanned(range, text_format),
-        Asked::Write(_) => Answer::Wrote(outcome(text_format), ANSWERED),
+        Asked::Scan { range, .. } => scanned(range, words),
+        Asked::Write(_) => Answer::Wrote(outcome(words), ANSWERED),
     }
 }
 
-fn scanned(range: &KeyRange, text_format: &[&str]) -> Answer {
-    let shown = text_format.iter().filter_map(|word| word.split_once('='));
+fn scanned(range: &KeyRange, words: &[&str]) -> Answer {
+    let shown = words.iter().filter_map(|word| word.split_once('='));
     let entries = shown.map(|(key, found)| KeyValue { key: bytes(key), versioned: versioned(found) });
-    let end = after(text_format, "to").map(bytes);
+    let end = after(words, "to").map(bytes);
     Answer::Scanned {
         entries: entries.collect(),
         covered: KeyRange { start: range.start.clone(), end: end.or(range.end.clone()) },
@@ -167,13 +167,13 @@ fn scanned(range: &KeyRange, text_format: &[&str]) -> Answer {
     }
 }
 
-fn outcome(text_format: &[&str]) -> WriteAnswer {
-    if let ["failed", condition, "at", actual] = text_format {
+fn outcome(words: &[&str]) -> WriteAnswer {
+    if let ["failed", condition, "at", actual] = words {
         return WriteAnswer::ConditionFailed {
             condition: condition.parse().expect("a condition's number"),
             actual: version(actual),
         };
     }
-    let deleted = after(text_format, "deleted").map_or(0, |count| count.parse().expect("a count"));
-    WriteAnswer::done(version(text_format[0]), deleted, after(text_format, "resume").map(bytes))
+    let deleted = after(words, "deleted").map_or(0, |count| count.parse().expect("a count"));
+    WriteAnswer::done(version(words[0]), deleted, after(words, "resume").map(bytes))
 }
