@@ -14,8 +14,7 @@
 //! | none: the run failed, or a second signal aborted it | | 2 |
 //! | none: invalid options | | 3 |
 //!
-//! A local error, such as a failure to write the report, ends the command before step 5 with that error's exit code,
-//! usually 1. A closed standard output gives 0, whatever the verdict.
+//! An error in step 4, such as a full disk, decides the exit code only if the verdict is consistent.
 //!
 //! `src/testkit/chaos/mod.rs` gives an overview of the files that carry out the run.
 
@@ -169,16 +168,34 @@ pub async fn run(args: ChaosArgs, context: &Context) -> Result<(), Failure> {
     context.environment.notify("checking whether all responses are linearizable");
     let (findings, evaluation) = evaluate_findings(findings).await?;
 
-    fs::write(&report, report::html(&findings, &evaluation, &command))
-        .map_err(|error| Failure::from(error).with_context(format!("write {}", report.display())))?;
     let should_keep = args.keep || evaluation.outcome != RunOutcome::Consistent;
     let kept = if should_keep { Some(directory.keep()) } else { None };
-    if let Some(kept) = &kept {
-        write_history(&findings, kept)?;
+    let written = write_files(&findings, &evaluation, &command, &report, kept.as_deref());
+    if let Err(failure) = &written
+        && evaluation.outcome != RunOutcome::Consistent
+    {
+        context.environment.notify(failure.to_string());
     }
 
-    print_summary(&findings, &evaluation, &report, kept.as_deref(), context)?;
-    exit_result(&evaluation)
+    let printed = print_summary(&findings, &evaluation, &report, kept.as_deref(), context);
+    exit_result(&evaluation, written.and(printed))
+}
+
+/// Writes the report, and the history if the nodes' directory is kept.
+fn write_files(
+    findings: &Findings,
+    evaluation: &Evaluation,
+    command: &str,
+    report: &Path,
+    kept: Option<&Path>,
+) -> Result<(), Failure> {
+    fs::write(report, report::html(findings, evaluation, command))
+        .map_err(|error| Failure::from(error).with_context(format!("write {}", report.display())))?;
+
+    match kept {
+        Some(directory) => write_history(findings, directory),
+        None => Ok(()),
+    }
 }
 
 /// Checks linearizability and decides the verdict on a blocking thread, which hands the findings back.
@@ -192,9 +209,11 @@ async fn evaluate_findings(findings: Findings) -> Result<(Findings, Evaluation),
 }
 
 /// Turns the verdict into the result of the command. `main.rs` exits with 0 or with the code of the failure.
-fn exit_result(evaluation: &Evaluation) -> Result<(), Failure> {
+///
+/// A failed `output` must not hide a verdict: a closed pipe, as with `| head`, has the exit code 0.
+fn exit_result(evaluation: &Evaluation, output: Result<(), Failure>) -> Result<(), Failure> {
     let code = match evaluation.outcome {
-        RunOutcome::Consistent => return Ok(()),
+        RunOutcome::Consistent => return output,
         RunOutcome::Inconsistent => EXIT_ERROR,
         RunOutcome::Inconclusive => EXIT_NO_RESULT,
     };
@@ -656,7 +675,7 @@ mod tests {
         let linearizability = check(findings.history.clone(), &findings.finals);
         let evaluation = evaluate(&findings, linearizability);
         let page = report::html(&findings, &evaluation, "quorate chaos");
-        (exit_result(&evaluation), page)
+        (exit_result(&evaluation, Ok(())), page)
     }
 
     #[tokio::test(start_paused = true)]
@@ -675,11 +694,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_run_without_faults_exits_with_two() {
+    async fn a_run_without_faults_exits_with_two_even_if_its_output_is_closed() {
         let mut calm = sample::findings(StoreFault::None, 3).await;
         calm.faults.clear();
-        let nothing = exit_result(&evaluate(&calm, Linearizability::Linearizable));
-        assert_eq!(nothing.unwrap_err().exit_code, 2);
+        let evaluation = evaluate(&calm, Linearizability::Linearizable);
+
+        let closed_pipe = Failure::from(std::io::Error::from(std::io::ErrorKind::BrokenPipe));
+        for output in [Ok(()), Err(closed_pipe)] {
+            assert_eq!(exit_result(&evaluation, output).unwrap_err().exit_code, 2);
+        }
     }
 
     #[test]
