@@ -4,7 +4,7 @@
 //! is killed repeatedly, and compares the export with the input. One pauses the leader's container,
 //! disconnects its network and fills its volume while clients write. One starts the containers with TLS, as the
 //! manual describes it, and kills the leader's container while clients write. It also has the service `backup`.
-//! One runs the commands of the manual that need only Docker.
+//! One runs the commands of the manual that need only Docker, and one runs `quorate chaos --compose`.
 
 use crate::support;
 
@@ -147,6 +147,26 @@ async fn a_cluster_with_tls_loses_no_write_when_its_leader_is_killed() {
     }
     support::stop_and_verify(writers, &containers.nodes).await;
     check_backups(&containers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_chaos_run_leaves_the_containers_with_their_own_settings() {
+    if let Some(why) = cannot_run() {
+        return support::skip("compose", &why);
+    }
+    let containers = Containers::up_on(Path::new(""));
+    let endpoints = addresses().join(",");
+    support::run(&endpoints, "placement set replace_after 1h").await;
+    let before = support::run(&endpoints, "placement settings").await;
+
+    let report = tempfile::NamedTempFile::new().unwrap();
+    let flags =
+        "chaos --compose deploy/compose.yaml --duration 20s --seed 11 --faults kill --rate 100 --report";
+    let mut chaos = containers.command(env!("CARGO_BIN_EXE_quorate"));
+    let output = chaos.args(flags.split(' ')).arg(report.path()).output().unwrap();
+
+    assert!(output.status.success(), "{}", output_text(&output));
+    assert_eq!(support::run(&endpoints, "placement settings").await, before);
 }
 
 #[test]

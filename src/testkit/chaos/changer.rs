@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::OverviewQuery;
 use quorate_base::types::overview::Arrangement;
 use quorate_base::types::{GroupId, Key, NodeId};
 use quorate_client::admin::ShardView;
@@ -75,6 +76,26 @@ impl Changer {
         let spread = self.split_and_place().await;
         self.arrange(Arrangement::SetPaused(false)).await?;
         spread
+    }
+
+    /// The arrangements that restore the present values of the settings that `spread` changes.
+    pub(super) async fn save_settings(&self) -> Result<Vec<Arrangement>> {
+        let overview = self.admin.overview(OverviewQuery::default(), Some(CHANGE_TIMEOUT)).await?;
+
+        let mut saved = vec![Arrangement::SetPaused(overview.paused)];
+        for (name, _) in FAST_PLACEMENT_SETTINGS {
+            let setting = overview.settings.iter().find(|setting| setting.name == name && setting.is_set);
+            let value = setting.map(|setting| setting.value.clone());
+            saved.push(Arrangement::SetSetting { name: name.to_owned(), value });
+        }
+        Ok(saved)
+    }
+
+    pub(super) async fn restore_settings(&self, saved: &[Arrangement]) -> Result<()> {
+        for arrangement in saved {
+            self.arrange(arrangement.clone()).await?;
+        }
+        Ok(())
     }
 
     async fn arrange(&self, arrangement: Arrangement) -> Result<()> {

@@ -1,10 +1,11 @@
 //! Runs the plan from `schedule.rs` and collects the `Findings`, from which `evaluation.rs` decides the verdict.
 //!
-//! 1. `wait_formed` waits for the cluster, and `spread` distributes the shards if the plan has changes.
+//! 1. `wait_formed` waits for the cluster, and `Changer::spread` distributes the shards if the plan has changes.
 //! 2. `Run::start` starts the clients and the watcher of leaders.
 //! 3. `Run::inject_all` injects and reverts the faults, one after the other.
 //! 4. `Run::heal` waits until the cluster has recovered.
 //! 5. `Run::finish` stops the clients, reads all keys and compares the replicas.
+//! 6. `Changer::restore_settings` gives a cluster of containers its own settings of placement again.
 //!
 //! An **error** means that the test could not be carried out, so there is no verdict. A **violation** means that the
 //! cluster misbehaved: a node ended unexpectedly or did not recover in time, or replicas differ. The run continues
@@ -116,9 +117,32 @@ async fn run_plan(
     wait_formed(nodes, &target).await?;
 
     let changer = Changer::new(sender(&target)?, target.clone(), split_keys(&plan.mix));
+
+    // Containers keep running after the command. With the settings of a run, they would replace each node that restarts.
+    let must_restore = plan.changes && matches!(nodes, Nodes::Containers(_));
+    let saved = if must_restore { with_retries(|| changer.save_settings()).await? } else { Vec::new() };
+
+    let findings = run_faults(nodes, target, &changer, plan, progress, stop).await;
+    let restored = with_retries(|| changer.restore_settings(&saved)).await;
+
+    let mut findings = findings?;
+    if let Err(error) = restored {
+        findings.violations.push(format!("the settings of placement could not be restored: {error}"));
+    }
+    Ok(findings)
+}
+
+async fn run_faults(
+    nodes: &mut Nodes,
+    target: Target,
+    setup: &Changer,
+    plan: &Plan,
+    progress: &ProgressSender,
+    stop: watch::Receiver<bool>,
+) -> io::Result<Findings> {
     if plan.changes {
         set_activity(progress, "distributing the shards");
-        spread(&changer).await?;
+        with_retries(|| setup.spread()).await?;
     }
 
     // Restart the clock, so that the setup does not count toward the times of the schedule and the history.
@@ -196,12 +220,12 @@ async fn wait_formed(nodes: &mut Nodes, target: &Target) -> io::Result<()> {
     }
 }
 
-/// Distributes the shards. Retries errors, since the cluster may not be ready for these changes yet.
-async fn spread(changer: &Changer) -> io::Result<()> {
+/// Retries all errors, since placement may not be ready yet.
+async fn with_retries<T, F: Future<Output = Result<T, Error>>>(attempt: impl Fn() -> F) -> io::Result<T> {
     let deadline = Instant::now() + READY_WITHIN;
     loop {
-        match changer.spread().await {
-            Ok(()) => return Ok(()),
+        match attempt().await {
+            Ok(answer) => return Ok(answer),
             Err(error) if Instant::now() > deadline => return Err(to_io_error(error)),
             Err(_) => tokio::time::sleep(POLL).await,
         }
