@@ -61,7 +61,9 @@ pub(crate) fn watch(
                 std::io::Result::Ok((free, set_aside, files.capacity_bytes(&checked_path)?))
             };
             let (free, set_aside, capacity) = offload(read_disk).await?;
+            let before = space.disk_space();
             space.update(free, space.usable(set_aside, wal.can_grow(free)));
+            log_change(before, &space);
             space.set_capacity(capacity);
             checkpoints.set_spare_disk_bytes(space.spare_bytes());
             metrics::free_space(space.free_bytes());
@@ -82,6 +84,21 @@ pub(crate) fn watch(
         }
         TaskResult::Ok(())
     });
+}
+
+fn log_change(before: DiskSpace, space: &Space) {
+    let has_enough = space.disk_space() == DiskSpace::Enough;
+    if has_enough == (before == DiskSpace::Enough) {
+        return;
+    }
+
+    let free_bytes = space.free_bytes();
+    let reserve_bytes = space.reserve_bytes();
+    if has_enough {
+        info!(free_bytes, reserve_bytes, "free disk space is above the reserve again; accepting puts");
+    } else {
+        warn!(free_bytes, reserve_bytes, "free disk space is below the reserve; refusing puts");
+    }
 }
 
 /// Transfers leadership of all shards led here to replicas with enough disk space, where there are any.

@@ -95,7 +95,8 @@ async fn three_full_nodes_get_space_with_the_nodes_that_doctor_asks_for() {
     let count = fill(rig, |number| format!("blob/{number}")).await;
     // This node has only its reserve for the copy.
     disks.fill(0);
-    wait_advice(rig, disks, 28, "add 3 nodes").await;
+    wait_advice(rig, disks, 28, "add 3 nodes in total").await;
+    assert!(rig.processes.log(0).contains("below the reserve; refusing puts"));
 
     // The disk of the machine may be more than `full_percent` full.
     run(&rig.endpoints(), "placement set full_percent 100").await;

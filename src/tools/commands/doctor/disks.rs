@@ -63,6 +63,7 @@ fn disk(seen: &Observations, node: NodeId) -> Option<Finding> {
             next_step = "Overwritten and deleted values are kept for 10 minutes. Write fewer bytes, or enlarge the disk.".to_owned();
         }
         if inspection.refuses_puts {
+            evidence += " Puts need more free space than the reserve of --free-space-reserve-bytes.";
             let has_foreign_files = foreign_bytes(&parts, report.used_bytes) > report.used_bytes / 2;
             next_step = match inspection.space_returns_in {
                 Some(wait) => advice_to_wait(wait),
@@ -94,8 +95,8 @@ fn advice_to_wait(wait: Duration) -> String {
 fn advice_to_add_space(seen: &Observations, current_bytes: u64, has_foreign_files: bool) -> String {
     let full = seen.inspections().into_values().filter(|it| it.refuses_puts && it.space_returns_in.is_none());
     format!(
-        "{} the disk, or add {} with {} of free disk space. Placement moves replicas to nodes that have room. Deleting helps only \
-         if almost no keys stay, since the node must copy the rest.",
+        "{} the disk, or add {} in total, with {} of free disk space per node. Placement moves replicas to nodes that have \
+         room. Deleting helps only if almost no keys stay, since the node must copy the rest.",
         if has_foreign_files { "Remove files of other programs, enlarge" } else { "Enlarge" },
         counted(full.count() as u64, "node"),
         bytes(PLANNED_FACTOR * current_bytes + PLANNED_BYTES)
