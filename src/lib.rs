@@ -33,8 +33,8 @@
 //!
 //! All replicas apply the entry, and the result depends only on their state and the entry.
 //!
-//! Routes in clients and nodes are hints. The replica checks the key range, and an error for an outdated
-//! route contains the current shards. For a linearizable read, [`node::replicas::barrier`] gets a position
+//! Routes in clients and nodes are hints. The replica checks the key range, and after an error for an outdated route, the
+//! node looks up the key again. For a linearizable read, [`node::replicas::barrier`] gets a position
 //! from the leader, and the local replica responds when it has applied that position.
 //!
 //! The engine is flushed in the background ([`node::replicas::checkpoint`]). After a crash, the log restores
@@ -46,13 +46,17 @@
 //!
 //! | component | action |
 //! |---|---|
-//! | [`server::host`] or [`node::agent::stepper`] | start the split on the leader of the shard |
+//! | `cluster/placement/plan` | decides to split for size, load, or the boundary of a rule or keyspace |
+//! | [`node::agent::stepper`] | starts the split on the leader of the shard; [`server::host`] does so for an administrator |
 //! | [`node::changes::split`] | gets ids for the new shard and its replicas from placement |
 //! | [`node::replicas::proposer`] | proposes one log entry with the expected epoch |
 //! | [`shard::split`] | on every replica, rejects an outdated epoch or computes both parts |
 //! | [`engine`] | stores both shards in one atomic batch; moves no keys |
 //! | [`node::replicas::manager`], [`node::replicas::opener`] | start the new replica and an election |
-//! | [`node::agent::reporter`] | reports both shards to placement |
+//! | [`node::agent::reporter`] | reports each half from the node that leads it; placement's answers update the routes of all nodes |
+//! | `client/sender/routing.rs` | sees a response from an unexpected shard and requests new routes; until then, nodes forward the requests |
+//!
+//! [`placement::operator`] describes how a replica is moved, and [`testkit::chaos`] how a chaos run gets its verdict.
 //!
 //! # Packages
 //!

@@ -176,7 +176,8 @@ struct Part {
     /// See [`WatchShard::part`].
     keys: KeyRange,
     state: PartState,
-    /// The time of the first failure since the last success or reported error.
+    /// The time of the first failure since the last success or reported error. Further pages of one snapshot do not count
+    /// as a success.
     failing_since: Option<Instant>,
 }
 

@@ -43,7 +43,8 @@
 //! - **The next step is not stored.** It follows from the state of the shard. So a step that is sent twice, or
 //!   by two leaders of placement, is still one step.
 //! - **Each step is complete in itself.** [`Step::AddReplica`] adds a learner, waits until it has caught up and
-//!   makes it a voter. [`Step::RemoveReplica`] transfers the leadership first if the replica leads.
+//!   makes it a voter. For the leader, [`Step::RemoveReplica`] only transfers the leadership, and the next leader gets
+//!   the step again.
 //! - **Each step names the epoch** for which it was decided. A node rejects a step for any other epoch.
 //! - **An operator is *stale*** when something else has changed its shard, for instance a split or another
 //!   membership change. A stale operator gets no further steps.

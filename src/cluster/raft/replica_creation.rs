@@ -1,7 +1,7 @@
 //! Creates a missing replica on its node after the node has rejected a message to it.
 //!
-//! This is the only way in which two kinds of replicas are created: one that was just added to a group, and
-//! the child of a split on a node that skipped the split by installing a snapshot of the parent. Only members
+//! This creates the child of a split on a node that skipped the split by installing a snapshot of the parent. A replica
+//! that is added to a group is created earlier, by `node/changes/membership_worker.rs`. Only members
 //! of the applied, and therefore committed, membership are created. A message to any other replica belongs to
 //! an older state of the group, and the node rejects it correctly.
 

@@ -3,7 +3,8 @@
 //! Handlers such as `keys/key_requests.rs` call `Host::answer`, which makes one attempt:
 //!
 //! 1. The local replica of the key's shard tries to answer.
-//! 2. If that replica names another leader, the request goes to that leader (`forward_to_leader`).
+//! 2. If that replica names another leader and its answer is not `Local::Final`, the request goes to that leader
+//!    (`forward_to_leader`).
 //! 3. If the local replica is missing, cut off from its leader or outdated, the request follows this node's
 //!    routes (`forward_by_key`). The answer updates the routes in `cluster/node/routing/router.rs`.
 //!

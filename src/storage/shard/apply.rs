@@ -3,7 +3,7 @@
 //! `machine.rs` passes the entries to an `Applier`, which does this for each of them:
 //!
 //! 1. Advances the applied position.
-//! 2. Rejects a command if the shard is frozen or the timestamp is stale.
+//! 2. Rejects a command if its timestamp is stale, or if the shard is frozen and the command is no part of that merge.
 //! 3. Records the command's timestamps as used, and raises the floors.
 //! 4. Applies the command: see `apply_write.rs`, `apply_transaction.rs`, `split.rs` and `apply_merge.rs`.
 //! 5. Adds the effects to the rolling hash.

@@ -284,10 +284,9 @@ impl Applier<'_> {
         let intent = RecordAddress::of_intent(slot, key, attempt).read_intent(&self.overlay)?;
         let current = self.current(key)?;
 
-        // The version gets the commit timestamp only while the shard has the history at that time. Replicas
-        // may have collected older versions, and they compare their stored data above a floor
-        // (`range_hash.rs`). Otherwise the version gets the timestamp of this step. Only reads in the past can
-        // then see a part of the write.
+        // Replicas may have collected old versions, and they compare their stored data above a floor (`range_hash.rs`).
+        // So an old intent that has not kept the history gets the timestamp of this step instead of the commit timestamp.
+        // Only reads in the past can then see a part of the write.
         let newest = current.header().map_or(Timestamp::ZERO, |newest| newest.author.timestamp);
         let age_ms = finished.wall_ms().saturating_sub(committed.wall_ms());
         let has_history = if intent.keeps_history {

@@ -1,6 +1,7 @@
 //! Splits a shard: computes the rows of both halves. Pure.
 //!
-//! `node/changes/split.rs` proposes the split, and `apply.rs` stores the rows.
+//! `node/changes/split.rs` proposes the split, and `apply.rs` stores the rows. A row is a replica's metadata (`row.rs`).
+//! `raft/state_machine.rs` then calls `LocalReplicas::created`, and `node/replicas/manager.rs` opens the new replica.
 //!
 //! The halves cover the shard's range without gap or overlap. No key moves: the right half's row refers to
 //! the same slots, so versions, tombstones and stored outcomes stay available. The right half begins at

@@ -8,7 +8,8 @@
 //! 6. `Changer::restore_settings` gives a cluster of containers its own settings of placement again.
 //!
 //! An **error** means that the test could not be carried out, so there is no verdict. A **violation** means that the
-//! cluster misbehaved: a node ended unexpectedly or did not recover in time, or replicas differ. The run continues
+//! cluster misbehaved: a node ended unexpectedly or did not recover in time, replicas differ, or placement did not accept
+//! its settings afterward. The run continues
 //! after a violation, and its verdict is inconsistent.
 //!
 //! Paused nodes are always resumed and disconnected nodes reconnected before a run ends. A run that is

@@ -90,7 +90,7 @@ pub struct Findings {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Linearizability {
     Linearizable,
-    /// Contains the smallest set of requests that is not linearizable, as lines of text.
+    /// Contains the contradictory answers and up to three small sets of requests without an order, as lines of text.
     Violated(Vec<String>),
     /// The checker could not decide. Contains the reason.
     Undecided(String),
@@ -103,7 +103,7 @@ pub enum RunOutcome {
     Consistent,
     /// At least one guarantee was violated.
     Inconsistent,
-    /// No violation was found, but the run tested too little.
+    /// No violation was found, but the run tested too little or the checker could not decide.
     Inconclusive,
 }
 

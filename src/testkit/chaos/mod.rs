@@ -8,7 +8,7 @@
 //!    Meanwhile [`watcher`] tracks the leaders, and [`changer`] splits and moves shards.
 //! 3. [`driver`] ends the faults, waits for recovery, reads all keys and compares the replicas. [`settled`] has the
 //!    checks of recovery and replicas. The result is the `Findings`: observations without a verdict.
-//! 4. [`check`] decides whether the requests are linearizable.
+//! 4. [`check`] passes the requests and the final reads to the linearizability checker, [`crate::linear`].
 //! 5. [`evaluation`] counts lost writes and **decides the verdict**: consistent, inconsistent or inconclusive.
 //!    [`gaps`] measures the time without writes around each fault, which does not affect the verdict.
 //! 6. [`report`] creates an HTML page. The command prints a summary and turns the verdict into its exit code.

@@ -2,7 +2,8 @@
 //!
 //! A follower may be behind, and may even return older data after a restart. But each value and version it
 //! returns must have been written before the answer. A scan is answered at one log position, so it must not
-//! return one key of a multi-key write together with an older version of another key of that write.
+//! return one key of a multi-key write together with an older version of another key of that write. This is detected only
+//! if both writes were acknowledged, and the older one ended before the newer one began.
 
 use std::collections::HashMap;
 

@@ -11,8 +11,9 @@
 //!   through other calls (a persistent set: Godefroid, Partial-Order Methods for the Verification of
 //!   Concurrent Systems). All others can just as well be placed later.
 //!
-//! To *place* a call is to append it to the order; `configuration` does that. A call is *current* if it started
-//! early enough to be next.
+//! To *place* a call is to append it to the order; `configuration` does that. A write with an unknown outcome is
+//! *optional*; all other calls are *required*. The *first return* is the unplaced required call that ended first, and its
+//! end is the *horizon*. An unplaced call is *current*, and may be next, if it started at or before the horizon.
 
 use std::collections::HashSet;
 

@@ -21,7 +21,7 @@ pub struct Lost {
     /// Keys that could not be checked: a write with an unknown outcome explains their value, or the final
     /// read failed.
     pub undecided: usize,
-    /// Missing writes.
+    /// Missing writes, and also values and increments that no client requested.
     pub writes: u64,
     /// One message for each key with missing writes.
     pub details: Vec<String>,

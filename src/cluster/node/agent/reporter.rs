@@ -126,7 +126,7 @@ impl Reporter {
         }
     }
 
-    /// Reports every second and whenever a step has ended, until `stop`. A failed report is repeated a second
+    /// Reports every second and whenever a step has succeeded, until `stop`. A failed report is repeated a second
     /// later. Returns an error, which ends the node, if the node was removed from the cluster.
     pub async fn run(mut self, stop: CancellationToken) -> TaskResult {
         let (mut ticks, mut sweep) = (interval(REPORT_INTERVAL), Sweep::default());
@@ -136,7 +136,7 @@ impl Reporter {
             let due = async {
                 tokio::select! {
                     biased;
-                    () = self.steps.ended() => {}
+                    () = self.steps.succeeded() => {}
                     _ = ticks.tick() => {}
                 }
             };

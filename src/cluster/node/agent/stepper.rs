@@ -65,7 +65,7 @@ impl StepQueue {
     }
 
     /// Returns when a step has succeeded since the last call. Cancel-safe.
-    pub async fn ended(&self) {
+    pub async fn succeeded(&self) {
         self.done.notified().await;
     }
 }

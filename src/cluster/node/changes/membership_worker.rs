@@ -1,5 +1,7 @@
 //! Performs the steps of a membership change, and checks that the group keeps a majority meanwhile.
-//! `membership.rs` starts the change, and `membership_step.rs` decides each step.
+//! `membership.rs` starts the change, and `membership_step.rs` decides each step. On the new node, `replicas/manager.rs`
+//! creates an empty replica, and the leader sends it the log or a snapshot (`raft/network.rs`). On the old node,
+//! `replicas/orphans.rs` confirms the removal and destroys the replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -27,8 +29,8 @@ use crate::raft::{Group, Leadership, ObservedMembership};
 /// How long a completed change is remembered. Meanwhile a repeated request gets its outcome, and the added
 /// replica counts as a possible member.
 const REMEMBERED: Duration = Duration::from_secs(10);
-/// A new replica is removed unless it catches up within `CATCH_UP_MAX + shard bytes / BYTES_PER_SECOND_MIN`.
-const CATCH_UP_MAX: Duration = Duration::from_secs(600);
+/// A new replica is removed unless it catches up within `CATCH_UP_BASE + shard bytes / BYTES_PER_SECOND_MIN`.
+const CATCH_UP_BASE: Duration = Duration::from_secs(600);
 /// The lowest copy rate that an administrator can set.
 const BYTES_PER_SECOND_MIN: u64 = 1024 * 1024;
 /// How long a new replica may be silent while it catches up. Limited, since the change blocks all others of
@@ -117,7 +119,8 @@ impl Worker {
         let mut candidate_guard = None;
 
         loop {
-            // Read the membership before the barrier, so that the barrier covers this membership and this
+            // Read the membership first, so that the linearizable read in `check_not_merging` covers this membership and
+            // this
             // term.
             let observed = group.observed_membership()?;
             self.check_not_merging(group).await?;
@@ -168,7 +171,7 @@ impl Worker {
         Ok(shard)
     }
 
-    /// A merge relies on the replicas that the shards had when it began. The barrier shows a merge that has
+    /// A merge relies on the replicas that the shards had when it began. A linearizable read shows a merge that has
     /// begun, and none can begin while this change is running.
     async fn check_not_merging(&self, group: &Group) -> Result<()> {
         let GroupId::Shard(shard) = group.id() else {
@@ -283,7 +286,7 @@ async fn catch_up(
     voters: &BTreeSet<ReplicaId>,
 ) -> Result<()> {
     let caught_up = group.caught_up(learner, LAG_MAX, ANSWERED_WITHIN);
-    let time_limit = CATCH_UP_MAX + Duration::from_secs(shard_bytes / BYTES_PER_SECOND_MIN);
+    let time_limit = CATCH_UP_BASE + Duration::from_secs(shard_bytes / BYTES_PER_SECOND_MIN);
 
     let failure = tokio::select! {
         caught_up = timeout(time_limit, caught_up) => match caught_up {

@@ -1,4 +1,5 @@
-//! Stops replicas that a merge absorbs, and applies their logs up to the position of the merge.
+//! Stops replicas that a merge absorbs, and applies their logs up to the position of the merge. As the node's
+//! `LocalReplicas`, it also tells `manager.rs` about the replicas that a split has created.
 //!
 //! A shard absorbs its right neighbour in the state in which the neighbour was frozen. The neighbour's
 //! replica on this node may not have applied all entries up to the freeze, but its log has them, synced,

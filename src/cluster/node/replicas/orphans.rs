@@ -1,4 +1,5 @@
-//! Finds and destroys orphaned replicas: replicas that were removed from their group and do not know it.
+//! Finds and destroys orphans: replicas that were removed from their group. Every move ends here, since the leader's
+//! notification only starts a check.
 //!
 //! **Only the leader's answer counts.** The leader gives it after a round to a quorum, since a deposed leader
 //! may not have the current membership. If the shard was absorbed by another shard, the leader of that one
@@ -152,11 +153,11 @@ impl OrphanRemover {
         let Ok(known) = self.registry.descriptor(group.id()) else {
             return;
         };
-        let ask_leader = self.ask_leader(name, &known).await;
-        debug!(shard = %name.shard, replica = %name.replica, ?ask_leader, "membership checked");
+        let answer = self.ask_leader(name, &known).await;
+        debug!(shard = %name.shard, replica = %name.replica, ?answer, "membership checked");
         let is_filled = group.applied().borrow().is_some();
-        let belongs = match ask_leader {
-            Some((ask_leader, shard)) => self.may_be_needed(name.shard, ask_leader, &shard).await,
+        let belongs = match answer {
+            Some((status, shard)) => self.may_be_needed(name.shard, status, &shard).await,
             None if is_filled => true,
             None => !self.has_ended(&known).await,
         };
@@ -191,10 +192,10 @@ impl OrphanRemover {
     async fn may_be_needed(
         &self,
         orphan: ShardId,
-        ask_leader: MembershipStatus,
+        status: MembershipStatus,
         shard: &ShardDescriptor,
     ) -> bool {
-        let absorbed = match ask_leader {
+        let absorbed = match status {
             MembershipStatus::NonMember => return false,
             MembershipStatus::Member | MembershipStatus::NotYet => return true,
             MembershipStatus::Absorbed(absorbed) => absorbed,
@@ -227,7 +228,7 @@ impl OrphanRemover {
             }
             asked.push(node);
             match self.ask(node, name).await {
-                Ok(ask_leader) => return Some(ask_leader),
+                Ok(answer) => return Some(answer),
                 Err(Error::NotLeader { leader: Some(leader), .. }) => nodes.push_front(leader),
                 Err(_) => {}
             }
