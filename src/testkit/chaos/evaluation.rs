@@ -10,7 +10,7 @@
 //! 3. **Consistent** otherwise.
 //!
 //! Periods without writes, failed splits and moves, skipped faults, late timers and an early stop are only reported.
-//! Next, `report/mod.rs` shows the verdict, and `src/cli/chaos.rs` turns it into the exit code.
+//! Next, `report/mod.rs` shows the verdict, and `src/cli/chaos/mod.rs` turns it into the exit code.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! `quorate chaos`: injects faults into a real cluster and checks the results.
 //!
-//! The command in `src/cli/chaos.rs` takes a run through these steps:
+//! The command in `src/cli/chaos/mod.rs` takes a run through these steps:
 //!
 //! 1. [`schedule`] plans all faults, splits and moves from a seed.
 //! 2. [`driver`] injects the faults into the [`nodes`] (processes behind a relay, or [`containers`]) while the clients

@@ -18,6 +18,8 @@
 //!
 //! `src/testkit/chaos/mod.rs` gives an overview of the files that carry out the run.
 
+mod summary;
+
 use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -36,10 +38,9 @@ use quorate_base::types::key::VALUE_BYTES_MAX;
 use quorate_testkit::chaos::check::check;
 use quorate_testkit::chaos::containers::Containers;
 use quorate_testkit::chaos::driver::{Plan, RunProgress};
-use quorate_testkit::chaos::evaluation::{Evaluation, Findings, Linearizability, RunOutcome, evaluate};
+use quorate_testkit::chaos::evaluation::{Evaluation, Findings, RunOutcome, evaluate};
 use quorate_testkit::chaos::fault::{GROUPS, Kind};
 use quorate_testkit::chaos::nodes::Nodes;
-use quorate_testkit::chaos::report::seconds;
 use quorate_testkit::chaos::schedule::schedule;
 use quorate_testkit::chaos::{driver, fault, report};
 use quorate_testkit::mix;
@@ -57,8 +58,6 @@ const DURATION_MIN: Duration = Duration::from_secs(10);
 const DURATION_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// Random seeds are below this number, so that they are short.
 const SEEDS: u64 = 1_000_000;
-/// Number of lines of evidence that are printed. The report has all of them.
-const EVIDENCE_LINES: usize = 20;
 /// Makes checkpoints, log compaction and snapshots happen within a minute instead of hours.
 const SERVE_FLAGS: &[&str] =
     &["--log-format=text", "--checkpoint-interval=1s", "--log-entries-kept=200", "--log-segment-bytes=8MiB"];
@@ -177,7 +176,7 @@ pub async fn run(args: ChaosArgs, context: &Context) -> Result<(), Failure> {
         context.environment.notify(failure.to_string());
     }
 
-    let printed = print_summary(&findings, &evaluation, &report, kept.as_deref(), context);
+    let printed = summary::print_summary(&findings, &evaluation, &report, kept.as_deref(), context);
     exit_result(&evaluation, written.and(printed))
 }
 
@@ -437,138 +436,6 @@ fn progress_line(current: &RunProgress, faults: usize) -> String {
     )
 }
 
-fn print_summary(
-    findings: &Findings,
-    evaluation: &Evaluation,
-    report: &Path,
-    kept: Option<&Path>,
-    context: &Context,
-) -> Result<(), Failure> {
-    if context.is_json() {
-        return context.print_json(to_json(findings, evaluation, report, kept));
-    }
-
-    let print = |text: String| context.environment.print(text);
-    let table = kinds_table(evaluation);
-    print(format!("{table}\n\n"))?;
-    if findings.skipped_faults > 0 {
-        let skipped = findings.skipped_faults;
-        let planned = skipped + findings.faults.len();
-        print(format!(
-            "skipped {skipped} of {planned} faults: the earlier ones and their recovery took all the time\n"
-        ))?;
-    }
-
-    let counts = &evaluation.counts;
-    print(format!(
-        "{} requests, {} writes acknowledged, {} unknown, {} refused; {} keys read at the end\n",
-        counts.requests,
-        counts.acknowledged,
-        counts.unknown,
-        counts.refused,
-        findings.finals.len()
-    ))?;
-    print_evidence(evaluation, context)?;
-
-    print(format!("report: {}\n", report.display()))?;
-    if let Some(kept) = kept {
-        print(format!("data and logs of the nodes: {}\n", kept.display()))?;
-    }
-    print(format!("{}\n", evaluation.outcome.sentence()))
-}
-
-/// The effects on writes, with one row for each kind of fault.
-fn kinds_table(evaluation: &Evaluation) -> Table {
-    let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header([
-        "FAULT",
-        "TIMES",
-        "LASTED",
-        "NO WRITE",
-        "WORST",
-        "LONGEST WAIT",
-        "BACK AFTER",
-    ]);
-    table.add_rows(evaluation.kinds.iter().map(|kind| {
-        [
-            kind.kind.name().to_owned(),
-            kind.times.to_string(),
-            seconds(kind.lasted_us),
-            seconds(kind.gap_median_us),
-            seconds(kind.gap_worst_us),
-            seconds(kind.wait_worst_us),
-            kind.recovery_worst_us.map_or("never".to_owned(), seconds),
-        ]
-    }));
-    table
-}
-
-/// Prints the responses that are not linearizable, and the lost writes.
-fn print_evidence(evaluation: &Evaluation, context: &Context) -> Result<(), Failure> {
-    let print = |text: String| context.environment.print(text);
-    if let Linearizability::Violated(lines) = &evaluation.linearizability {
-        print("these responses are not linearizable:\n".to_owned())?;
-        for line in lines.iter().take(EVIDENCE_LINES) {
-            print(format!("  {line}\n"))?;
-        }
-        if lines.len() > EVIDENCE_LINES {
-            print(format!("  and {} more lines in the report\n", lines.len() - EVIDENCE_LINES))?;
-        }
-    }
-
-    for detail in &evaluation.lost.details {
-        print(format!("lost: {detail}\n"))?;
-    }
-    Ok(())
-}
-
-fn to_json(
-    findings: &Findings,
-    evaluation: &Evaluation,
-    report: &Path,
-    kept: Option<&Path>,
-) -> serde_json::Value {
-    let verdict = match evaluation.outcome {
-        RunOutcome::Consistent => "good",
-        RunOutcome::Inconsistent => "bad",
-        RunOutcome::Inconclusive => "says nothing",
-    };
-    let evidence = match &evaluation.linearizability {
-        Linearizability::Violated(lines) => lines.as_slice(),
-        Linearizability::Linearizable | Linearizability::Undecided(_) => &[],
-    };
-    let kinds = evaluation.kinds.iter().map(|kind| {
-        json!({
-            "fault": kind.kind.name(),
-            "times": kind.times,
-            "lasted_us": kind.lasted_us,
-            "no_write_median_us": kind.gap_median_us,
-            "no_write_worst_us": kind.gap_worst_us,
-            "wait_median_us": kind.wait_median_us,
-            "wait_worst_us": kind.wait_worst_us,
-            "back_worst_us": kind.recovery_worst_us,
-        })
-    });
-
-    json!({
-        "verdict": verdict,
-        "reasons": evaluation.reasons,
-        "evidence": evidence,
-        "seed": findings.seed,
-        "requests": evaluation.counts.requests,
-        "acknowledged": evaluation.counts.acknowledged,
-        "unknown": evaluation.counts.unknown,
-        "refused": evaluation.counts.refused,
-        "lost": evaluation.lost.writes,
-        "keys_compared": evaluation.lost.checked,
-        "faults": kinds.collect::<Vec<_>>(),
-        "skipped_faults": findings.skipped_faults,
-        "interrupted": findings.interrupted,
-        "report": report.display().to_string(),
-        "kept": kept.map(|kept| kept.display().to_string()),
-    })
-}
-
 /// Writes all requests with their responses, one on each line.
 fn write_history(findings: &Findings, directory: &Path) -> Result<(), Failure> {
     let path = directory.join("history.txt");
@@ -619,6 +486,7 @@ mod tests {
 
     use super::*;
     use crate::cli::{Cli, Command};
+    use quorate_testkit::chaos::evaluation::Linearizability;
     use quorate_testkit::chaos::sample;
     use quorate_testkit::mix::model::StoreFault;
 
