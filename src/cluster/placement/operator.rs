@@ -19,7 +19,7 @@
 //! 5. **Report.** When the step succeeds, the node reports at once, and `node/placement/client/leader.rs` records
 //!    the changed shards. Stages 3 to 5 repeat while there is a next step.
 //! 6. **End.** A round removes the operator when it is done, has timed out or cannot continue. `end_reason` in
-//!    `placement/round.rs` lists the cases.
+//!    `placement/operator_end.rs` lists the cases.
 //!
 //! # Examples
 //!
@@ -150,7 +150,8 @@ fn is_done(operator: &Operator, shard: &ShardView) -> bool {
     }
 }
 
-/// Whether the shard has changed only by this operator's own steps since the operator was planned.
+/// Whether the shard has changed only by this operator's own steps since the operator was planned. A transfer of
+/// leadership also survives splits and unrelated changes of members.
 fn is_on_track(operator: &Operator, shard: &ShardView) -> bool {
     let epoch = shard.descriptor.epoch;
     let has_same_bounds = epoch.bounds == operator.epoch.bounds;

@@ -442,7 +442,7 @@ fn improvement(weight: u64, here: &Forecast<'_>, there: &Forecast<'_>) -> f64 {
     weight as f64 * (gap - (here.share(weight) + there.share(weight)) / 2.0)
 }
 
-/// A move for bytes must not worsen the balance of load, unless the disk of the source is low.
+/// Limits the load that a move for bytes adds to its target, unless the disk of the source is low.
 fn check_load(
     draft: &Draft<'_>,
     shard: &ShardView,

@@ -25,7 +25,7 @@ use crate::placement::plan::draft::{Decision, Draft, Proposal};
 use crate::placement::plan::hold::{Excluded, Finding, Hold, Unit};
 use crate::placement::plan::leaders::leader;
 use crate::placement::plan::read_replicas::check_read_replicas_caught_up;
-use crate::placement::plan::replicas::without;
+use crate::placement::plan::replicas::{check_no_learner, without};
 use crate::placement::plan::split_load::SHARD_CORES_MAX;
 use crate::placement::plan::targets::{exclusion_with_spare_space, read_exclusion, replicas_in_zone};
 use crate::placement::shard::ShardView;
@@ -272,9 +272,7 @@ fn check_shard(draft: &Draft<'_>, shard: &ShardView) -> Result<(), Hold> {
 
     // While the shard has an operator, a replica that is still catching up is expected.
     if draft.operator(shard).is_none() {
-        if let Some(learner) = shard.learner() {
-            return Err(Hold::Learner(learner));
-        }
+        check_no_learner(shard)?;
         check_read_replicas_caught_up(draft, shard)?;
     }
 
