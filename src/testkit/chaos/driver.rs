@@ -9,11 +9,10 @@
 //!
 //! An **error** means that the test could not be carried out, so there is no verdict. A **violation** means that the
 //! cluster misbehaved: a node ended unexpectedly or did not recover in time, replicas differ, or placement did not accept
-//! its settings afterward. The run continues
-//! after a violation, and its verdict is inconsistent.
+//! its settings afterward. The run continues after a violation, and its verdict is inconsistent.
 //!
-//! Paused nodes are always resumed and disconnected nodes reconnected before a run ends. A run that is
-//! stopped early still reads the remaining data and can be evaluated.
+//! Paused nodes are resumed and disconnected nodes reconnected before a run ends, unless the process is killed. A run
+//! that is stopped early still reads the remaining data and can be evaluated.
 
 use std::io;
 use std::sync::Arc;
@@ -124,12 +123,13 @@ async fn run_plan(
     let saved = if must_restore { with_retries(|| changer.save_settings()).await? } else { Vec::new() };
 
     let findings = run_faults(nodes, target, &changer, plan, progress, stop).await;
-    let restored = with_retries(|| changer.restore_settings(&saved)).await;
+    let Err(error) = with_retries(|| changer.restore_settings(&saved)).await else {
+        return findings;
+    };
 
-    let mut findings = findings?;
-    if let Err(error) = restored {
-        findings.violations.push(format!("the settings of placement could not be restored: {error}"));
-    }
+    let not_restored = format!("the settings of placement could not be restored: {error}");
+    let mut findings = findings.map_err(|error| io::Error::other(format!("{error}; {not_restored}")))?;
+    findings.violations.push(not_restored);
     Ok(findings)
 }
 
