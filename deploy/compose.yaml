@@ -91,6 +91,15 @@ services:
       - "127.0.0.1:${QUORATE_API_PORT_3:-7424}:7404"
     volumes: ["n3:/data"]
 
+  # An application in a container needs all three names. The nodes advertise 127.0.0.1, so with only n1:7400 it could not
+  # find the others, and would stop when n1 fails.
+  #
+  # app:
+  #   image: my-application
+  #   networks: [quorate]
+  #   environment:
+  #     QUORATE_ENDPOINTS: n1:7400,n2:7400,n3:7400
+
   # Makes backups, proves them, and keeps them for 7 days. QUORATE_BACKUP_OPTIONS replaces `--keep 7d`. To encrypt them,
   # create a key, and keep a copy of it elsewhere:
   #
