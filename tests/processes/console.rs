@@ -1,17 +1,18 @@
-//! The web console in headless Chromium, opened after a node was lost.
+//! The web console in headless Chromium.
 
 use std::process::Stdio;
 use std::time::Duration;
 
 use futures::future::join_all;
 use quorate::error::Result;
+use quorate::testkit::processes::free_ports;
 use quorate::types::request::{Mutation, Write, WriteKind};
 use quorate::wire::request::{Call, KeyRequest, Request, Response};
 use serde_json::Value as Json;
 use tokio::process::Command;
 
 use crate::support::browser::{self, Page};
-use crate::support::{self, READY, Rig, new_id, run, until};
+use crate::support::{self, READY, Rig, machine, new_id, run, until};
 
 /// A prefix of keys. As markup, it would lose its tags in the text of the page.
 const MARKUP: &str = "<i>x</i>/";
@@ -65,6 +66,34 @@ async fn the_console_of_a_restarted_node_shows_the_requests_and_errors_around_th
     let page = browser::open(&format!("http://{}/console/#s1", rig.processes.http_address(1))).await;
     check_graphs(&page);
     check_cluster(&page);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tile_shows_the_name_of_its_leader_and_the_blank_at_the_end_of_its_key() {
+    if !browser::is_installed().await {
+        return support::skip("the console", "chromium is not installed");
+    }
+    let _permit = machine::take_permit();
+    let directory = tempfile::tempdir().unwrap();
+    let ports = free_ports(3).unwrap();
+    let [client, node, http] = [0, 1, 2].map(|place| format!("127.0.0.1:{}", ports[place]));
+    let mut serve = support::command(&client, "serve --name east-7 --data-dir");
+    serve.arg(directory.path().join("data"));
+    serve.args(["--listen-client", &client, "--listen-node", &node, "--listen-http", &http]);
+    let _node = serve.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+
+    until("the node serves", async || support::try_run(&client, "placement pause").await.is_ok()).await;
+    let split = support::command(&client, "shard split --at").arg("mode ").output().await.unwrap();
+    assert!(split.status.success(), "{split:?}");
+    until("both shards have a leader", async || {
+        let state = get_at(&http, "state.json").await;
+        [0, 1].iter().all(|&shard: &usize| !state["shards"][shard]["leader"].is_null())
+    })
+    .await;
+
+    let page = browser::open(&format!("http://{http}/console/")).await;
+    page.assert_shows("strip", "east-7");
+    page.assert_shows("strip", r"mode\x20");
 }
 
 fn check_graphs(page: &Page) {
@@ -129,7 +158,11 @@ fn writes_in(history: &Json) -> u64 {
 }
 
 async fn get(rig: &Rig, node: usize, file: &str) -> Json {
-    let url = format!("http://{}/console/{file}", rig.processes.http_address(node));
+    get_at(&rig.processes.http_address(node), file).await
+}
+
+async fn get_at(address: &str, file: &str) -> Json {
+    let url = format!("http://{address}/console/{file}");
     let output = Command::new("curl").args(["--silent", "--noproxy", "*", &url]).output().await.unwrap();
     serde_json::from_slice(&output.stdout).unwrap()
 }

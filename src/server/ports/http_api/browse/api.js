@@ -94,6 +94,7 @@ export async function keepFresh(refresh, errorLine, signal) {
 
 /** @param {unknown} error @param {HTMLElement} errorLine */
 export function showError(error, errorLine) {
+  if (!AbortSignal.any) return setText(errorLine, 'This page needs Chrome 116, Firefox 124, Safari 17.4 or later.');
   if (!(error instanceof Refusal)) return setText(errorLine, 'This node does not respond.');
 
   const lacksToken = error.status === 401 && !token.startsWith('qt_');

@@ -1,10 +1,21 @@
 // Converts between the bytes of keys and values, and the text that people read and type.
 
-import { plain } from './text.js';
+import { plain, withVisibleBlanks } from './text.js';
 
 const HEX_LINE_BYTES = 16;
 /** Without a limit, the size of formatted JSON would grow with the square of its depth. */
 const INDENTS_MAX = 16;
+
+/** A list shortens keys with more letters. */
+const LISTED_LETTERS_MAX = 100;
+/** The letters that a shortened key keeps at either end, and on either side of its difference from its neighbors. */
+const END_LETTERS = 36;
+const DIFFERENCE_LETTERS = 10;
+
+/** The backslash, and letters without a shape of their own, except the blank. U+2800 is the blank of Braille. */
+const ESCAPED = /(?! )[\\\p{C}\p{Z}\p{Default_Ignorable_Code_Point}\u2800]/gu;
+/** One letter of a key's text, or one escape. */
+const KEY_LETTER = /\\x([0-9a-fA-F]{2})|\\(\\)|[^]/gu;
 
 const encoder = new TextEncoder();
 const decoder = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
@@ -26,13 +37,43 @@ export function decodeField(text, base64) {
  */
 export function keyText(bytes) {
   const text = utf8(bytes);
-  if (text === null) return Array.from(bytes, escapeByte).join('');
-  return text.replace(/(?! )[\\\p{C}\p{Z}]/gu, (letter) => Array.from(encoder.encode(letter), escapeByte).join(''));
+  return withVisibleBlanks(text === null ? Array.from(bytes, escapeByte).join('') : escapeLetters(text));
+}
+
+/**
+ * A key that was typed or is part of a link, as `keyText` writes it.
+ * @param {string} text
+ */
+export function normalizedKey(text) {
+  const bytes = [...text.matchAll(KEY_LETTER)].flatMap(([letter, digits, backslash]) =>
+    digits ? [parseInt(digits, 16)] : [...encoder.encode(backslash ?? letter)]);
+  return keyText(Uint8Array.from(bytes));
+}
+
+/**
+ * Shortens a long key to its two ends and the place where it begins to differ from its neighbors. Cuts no escape.
+ * @param {string} key As `keyText` writes it.
+ * @param {string[]} neighbors
+ */
+export function listedKey(key, neighbors) {
+  if (key.length <= LISTED_LETTERS_MAX) return key;
+
+  const difference = Math.max(0, ...neighbors.map((neighbor) => sharedLength(key, neighbor)));
+  let listed = '';
+  let wasKept = true;
+  for (const { 0: letter, index } of key.matchAll(KEY_LETTER)) {
+    const isAtEnd = index < END_LETTERS || index >= key.length - END_LETTERS;
+    const isKept = isAtEnd || Math.abs(index - difference) <= DIFFERENCE_LETTERS;
+    if (isKept) listed += letter;
+    else if (wasKept) listed += '…';
+    wasKept = isKept;
+  }
+  return listed;
 }
 
 /** @param {string} text */
 export function keyForUrl(text) {
-  return text.replace(/\\x([0-9a-fA-F]{2})|\\(\\)|[^]/gu, (letter, digits, backslash) =>
+  return text.replace(KEY_LETTER, (letter, digits, backslash) =>
     digits ? `%${digits}` : encodeURIComponent(backslash ?? letter));
 }
 
@@ -98,6 +139,22 @@ export function hexDump(bytes) {
     lines.push(`${hex(offset, 6)}  ${numbers.padEnd(3 * HEX_LINE_BYTES)} ${letters}`);
   }
   return lines.join('\n');
+}
+
+/** @param {string} one @param {string} other */
+function sharedLength(one, other) {
+  let length = 0;
+  while (length < one.length && one[length] === other[length]) length += 1;
+  return length;
+}
+
+/** @param {string} text */
+function escapeLetters(text) {
+  /** @param {string} letter */
+  const escape = (letter) => Array.from(encoder.encode(letter), escapeByte).join('');
+  const escaped = text.replace(ESCAPED, escape);
+  // A letter with a separate accent looks like the single letter, which is another key.
+  return text === text.normalize() ? escaped : escaped.replace(/\p{M}/gu, escape);
 }
 
 /** @param {number} byte */

@@ -1,7 +1,7 @@
 // The search form, and one page of keys. The address holds the keyspace, the prefix and the selected key, as a link.
 
 import { get, keepFresh, useToken } from './api.js';
-import { decodeField, keyText } from './bytes.js';
+import { decodeField, keyText, listedKey, normalizedKey } from './bytes.js';
 import { KeyedList, byId, setAttribute, setText } from './elements.js';
 import { counted } from './text.js';
 import { createRow, inputById, showKey, timeText } from './value.js';
@@ -19,7 +19,11 @@ const rows = new KeyedList(byId('keys'), (/** @type {string} */ key) => createRo
 
 function openAddress() {
   const given = new URLSearchParams(location.hash.slice(1));
-  view = { keyspace: given.get('keyspace') ?? '', prefix: given.get('prefix') ?? '', key: given.get('key') ?? '' };
+  view = {
+    keyspace: given.get('keyspace') ?? '',
+    prefix: normalizedKey(given.get('prefix') ?? ''),
+    key: normalizedKey(given.get('key') ?? ''),
+  };
   inputById('keyspace').value = view.keyspace;
   inputById('prefix').value = view.prefix;
 
@@ -33,7 +37,7 @@ function search(event) {
   useToken(inputById('token').value);
 
   const keyspace = inputById('keyspace').value.trim();
-  const prefix = inputById('prefix').value;
+  const prefix = normalizedKey(inputById('prefix').value);
   // If only the token is new, the key of a link stays selected.
   if (keyspace !== view.keyspace || prefix !== view.prefix) {
     view = { keyspace, prefix, key: '' };
@@ -78,8 +82,9 @@ async function refresh(signal) {
 /** @param {import('./api.js').Version[]} items @param {string | null} next */
 function render(items, next) {
   const named = items.map((item) => ({ key: keyText(decodeField(item.key, item.key_base64)), version: item.version }));
-  rows.update(named, (item) => item.key, (row, item) => {
-    setText(row.text, item.key);
+  rows.update(named, (item) => item.key, (row, item, place) => {
+    const neighbors = [named[place - 1], named[place + 1]].map((neighbor) => neighbor?.key ?? '');
+    setText(row.text, listedKey(item.key, neighbors));
     setText(row.remark, timeText(item.version));
   });
   markSelected();

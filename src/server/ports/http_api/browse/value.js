@@ -38,13 +38,13 @@ function newSelection(keyspace, key) {
 /**
  * Shows a key and follows its changes; none if it is empty.
  * @param {string} keyspace
- * @param {string} key
+ * @param {string} key As `keyText` writes it.
  */
 export function showKey(keyspace, key) {
   selection.loading.abort();
   selection = newSelection(keyspace, key);
 
-  setText(byId('selected'), plain(key));
+  setText(byId('selected'), key);
   setText(byId('state'), key ? '' : 'Select a key.');
   setText(byId('value-error'), '');
   render();

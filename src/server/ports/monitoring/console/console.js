@@ -10,7 +10,8 @@ import { PERIOD_MINUTES, extended, fittingMinutes, loadsIn, periodOf, timeTicks 
 import { renderKeyspaces, shardNames } from './keyspaces.js';
 import { renderServices } from './services.js';
 import {
-  byteText, clockFormat, counted, durationText, latencyText, minuteFormat, nodeText, plain, shortened, whole,
+  byteText, clockFormat, counted, durationText, latencyText, minuteFormat, nodeText, plain, shortened,
+  shortenedInMiddle, whole, withVisibleBlanks,
 } from './text.js';
 
 /** @typedef {import('./history.js').NodeFacts} NodeFacts */
@@ -35,6 +36,9 @@ const HEAT_STOPS = 7;
 const HEAT_ROW_MIN_PX = 7;
 const HEAT_AXIS_PX = 20;
 const BRIEF_KEY_MAX = 18;
+// The letters of a leader's name that fit into a cell.
+const LARGE_CELL_NAME_MAX = 13;
+const MEDIUM_CELL_NAME_MAX = 3;
 
 const MIB = 1024 * 1024;
 
@@ -144,7 +148,7 @@ function sharedPrefixOf(shards) {
 function briefStartText(start) {
   const { sharedPrefix } = page.snapshot;
   if (start === '' || sharedPrefix === '') return startText(start);
-  return `…${plain(start.slice(sharedPrefix.length))}`;
+  return `…${keyText(start.slice(sharedPrefix.length))}`;
 }
 
 /**
@@ -159,19 +163,49 @@ function briefName(shard) {
 }
 
 function startText(start) {
-  return start === '' ? 'first key' : plain(start);
+  return start === '' ? 'first key' : keyText(start);
 }
 
 function endText(end) {
-  return end === null ? 'last key' : plain(end);
+  return end === null ? 'last key' : keyText(end);
 }
 
+/** @param {string} key The node has escaped all bytes that are not visible, except blanks. */
+function keyText(key) {
+  return withVisibleBlanks(plain(key));
+}
+
+/** @param {number} id */
 function nodeNameText(id) {
-  const node = page.snapshot.nodes.get(id);
+  // A page that was opened during an outage has no snapshot.
+  const nodes = page.snapshot ? [...page.snapshot.nodes.values()] : page.outage?.nodes;
+  if (!nodes) return `ID ${nodeText(id)}`;
+
+  const node = nodes.find((other) => other.id === id);
   if (!node) return `${nodeText(id)} (not a member)`;
   const isMeantToo = (other) => other.id !== id && [other.name, nodeText(other.id)].includes(node.name);
-  const isAmbiguous = [...page.snapshot.nodes.values()].some(isMeantToo);
+  const isAmbiguous = nodes.some(isMeantToo);
   return isAmbiguous ? `${plain(node.name)} (ID ${nodeText(id)})` : plain(node.name);
+}
+
+/**
+ * What small cells show for each node that can lead: the number at the end of its name, or else the first letters.
+ * `null` if neither tells these nodes apart.
+ * @param {{id: number, name: string}[]} nodes
+ * @param {{replicas: {node: number, kind: unknown}[]}[]} shards
+ * @returns {Map<number, string> | null}
+ */
+function briefNodeNames(nodes, shards) {
+  const voters = shards.flatMap((shard) => shard.replicas).filter((replica) => replica.kind === VOTER);
+  const ids = new Set(voters.map((replica) => replica.node));
+  const candidates = nodes.filter((node) => ids.has(node.id));
+
+  for (const part of [/\d{1,3}$/, /^.{1,2}/u]) {
+    const names = candidates.map((node) => node.name.match(part)?.[0] ?? '');
+    const areDistinct = !names.includes('') && new Set(names).size === names.length;
+    if (areDistinct) return new Map(candidates.map((node, place) => [node.id, plain(names[place])]));
+  }
+  return null;
 }
 
 function measure() {
@@ -264,6 +298,7 @@ function snapshotOf(answer) {
     keyspaces: answer.keyspaces,
     engineAdvice: answer.engine_advice ?? null,
     nodes: new Map(answer.nodes.map((node) => [node.id, node])),
+    briefNodeNames: briefNodeNames(answer.nodes, shards),
     shards,
     places: new Map(shards.map((shard, place) => [shard.id, place])),
     operators,
@@ -863,9 +898,15 @@ function paintCell(entry, step) {
   entry.palette = page.palette;
 }
 
+/** @param {{node: number} | null} leader @param {string} size */
 function leaderText(leader, size) {
   if (leader === null) return size === 'large' ? 'no leader' : '?';
-  return size === 'small' ? String(leader.node) : nodeText(leader.node);
+  if (size === 'large') return shortenedInMiddle(nodeNameText(leader.node), LARGE_CELL_NAME_MAX);
+
+  const { nodes, briefNodeNames: briefNames } = page.snapshot;
+  const name = plain(nodes.get(leader.node)?.name ?? '?');
+  if (size === 'medium' && (name.length <= MEDIUM_CELL_NAME_MAX || briefNames === null)) return name;
+  return briefNames === null ? String(leader.node) : briefNames.get(leader.node) ?? '?';
 }
 
 function isOnMarkedNode(shard) {
@@ -1160,7 +1201,7 @@ function ruleText(rule) {
   if (rule.forbidden.length > 0) texts.push(`not on nodes with ${labels(rule.forbidden, ' or ')}`);
   const preferred = labels(rule.preferred_leaders, ' or ');
   if (preferred !== '') texts.push(`leader on nodes with ${preferred} if possible`);
-  const own = `Keys with the prefix ${plain(rule.prefix)}`;
+  const own = `Keys with the prefix ${keyText(rule.prefix)}`;
   const keys = rule.prefix === '' ? 'All other keys' : own;
   const readReplicas = rule.read_replicas.map(readReplicasText);
   return `${keys}: ${[texts.join(', '), ...readReplicas].join('; ')}.`;
@@ -1408,6 +1449,7 @@ byId('strip-legend').append(
 byId('heat-legend').append(sample('blank-sample', 'no data'));
 
 function renderLegends() {
+  setText(numberSample.lastChild, page.snapshot.briefNodeNames === null ? 'ID of the leader node' : 'leader node');
   const top = topLoad();
   const loads = measure().ticks.map((divisor) => top / divisor);
   for (const { ticks, unit } of scales) {
@@ -1453,8 +1495,8 @@ function render() {
   renderNotice();
   renderOutage();
   if (page.history) {
-    renderGraphs(page.history, page.period);
-    renderServices(page.history);
+    renderGraphs(page.history, page.period, nodeNameText);
+    renderServices(page.history, nodeNameText);
   }
   if (!page.snapshot) return;
   setHidden(byId('cluster-view'), false);

@@ -2,7 +2,7 @@
 
 import { byId, element, setHidden, setText } from './elements.js';
 import { timeTicks } from './history.js';
-import { clockFormat, counted, latencyText, minuteFormat, nodeText, rateText, whole } from './text.js';
+import { clockFormat, counted, latencyText, minuteFormat, rateText, whole } from './text.js';
 
 /** @typedef {import('./history.js').History} History */
 /** @typedef {import('./history.js').Period} Period */
@@ -56,13 +56,13 @@ let cursor = null;
 const figures = GRAPHS.map(createFigure);
 byId('graphs').append(...figures.map((figure) => figure.root));
 
-/** @param {History} history @param {Period} period */
-export function renderGraphs(history, period) {
+/** @param {History} history @param {Period} period @param {(id: number) => string} nameOf */
+export function renderGraphs(history, period, nameOf) {
   const isNew = period !== shown;
   shown = period;
   setHidden(byId('traffic'), false);
   setText(byId('traffic-summary'), summaryText(period));
-  setText(byId('traffic-gaps'), gapsText(history, period));
+  setText(byId('traffic-gaps'), gapsText(history, period, nameOf));
   for (const figure of figures) {
     if (isNew || figure.width !== figure.plot.clientWidth) draw(figure, period);
   }
@@ -249,18 +249,19 @@ function summaryText({ slots }) {
  * Says whose requests the graphs lack.
  * @param {History} history
  * @param {Period} period
+ * @param {(id: number) => string} nameOf
  */
-function gapsText(history, { slots, sampleMs, endMs }) {
+function gapsText(history, { slots, sampleMs, endMs }, nameOf) {
   const texts = history.nodes.map(({ id, has_samples: hasSamples, engine }) => {
     // A node with an engine has sent its facts, so it has only just started.
-    if (!hasSamples) return engine === null ? `No history of ${nodeText(id)}: it is down or runs an earlier release.` : '';
+    if (!hasSamples) return engine === null ? `No history of ${nameOf(id)}: it is down or runs an earlier release.` : '';
     const times = slots.flatMap((sample) => (sample?.missing.includes(id) ? [sample.end_ms] : []));
     if (times.length === 0) return '';
     const [first, last] = [times[0] - sampleMs, times[times.length - 1]];
     const [from, to] = [clockFormat.format(first), clockFormat.format(last)];
     const isOneGap = times.length * sampleMs === last - first;
     const when = isOneGap && last === endMs ? `since ${from}` : `${isOneGap ? '' : 'at times '}from ${from} to ${to}`;
-    return `Shaded: no samples of ${nodeText(id)} ${when}.`;
+    return `Shaded: no samples of ${nameOf(id)} ${when}.`;
   });
   return texts.filter((text) => text !== '').join(' ');
 }

@@ -1,7 +1,7 @@
 // The table of keyspaces, and the names that they give to their shards.
 
 import { KeyedList, byId, element, setHidden, setStyle, setText } from './elements.js';
-import { byteText, plain, whole } from './text.js';
+import { byteText, plain, whole, withVisibleBlanks } from './text.js';
 
 /**
  * @typedef {object} Keyspace
@@ -53,7 +53,7 @@ function fillRow(row, keyspace, shards) {
   const sum = (valueOf) => shards.reduce((total, shard) => total + valueOf(shard), 0);
   const hasShards = shards.length > 0;
   setText(row.name, plain(keyspace.name));
-  setText(row.prefix, plain(keyspace.prefix));
+  setText(row.prefix, withVisibleBlanks(plain(keyspace.prefix)));
   setText(row.kind, plain(keyspace.kind));
   setText(row.shards, hasShards ? whole(shards.length) : 'shared');
   setText(row.size, keyspace.bytes === null ? '–' : byteText(keyspace.bytes));

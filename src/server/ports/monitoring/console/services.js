@@ -1,22 +1,22 @@
 // One line each for the watches, the last backup and the state of a standby.
 
 import { byId, setHidden, setText } from './elements.js';
-import { clockFormat, dateFormat, durationText, nodeText, plain, whole } from './text.js';
+import { clockFormat, dateFormat, durationText, plain, whole } from './text.js';
 
 /** @typedef {import('./history.js').History} History */
 
-/** @param {History} history */
-export function renderServices(history) {
-  setText(byId('watches'), watchesText(history));
+/** @param {History} history @param {(id: number) => string} nameOf */
+export function renderServices(history, nameOf) {
+  setText(byId('watches'), watchesText(history, nameOf));
   setText(byId('backup'), backupText(history));
   setHidden(byId('standby-line'), history.standby === null);
   setText(byId('standby'), standbyText(history));
 }
 
-/** @param {History} history */
-function watchesText({ nodes }) {
+/** @param {History} history @param {(id: number) => string} nameOf */
+function watchesText({ nodes }, nameOf) {
   const count = nodes.reduce((total, node) => total + (node.watches ?? 0), 0);
-  const unknown = nodes.filter((node) => node.watches === null).map((node) => nodeText(node.id));
+  const unknown = nodes.filter((node) => node.watches === null).map((node) => nameOf(node.id));
   return `${whole(count)} open${unknown.length > 0 ? `, not counting ${unknown.join(', ')}` : ''}`;
 }
 

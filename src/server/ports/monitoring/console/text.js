@@ -68,6 +68,22 @@ export function plain(value) {
   return String(value).replace(unseen, (found) => `\\u{${found.charCodeAt(0).toString(16)}}`);
 }
 
+/**
+ * Escapes the blanks of a key that a reader cannot see or count: those at either end, and several in a row.
+ * @param {string} key
+ */
+export function withVisibleBlanks(key) {
+  return key.replace(/ {2,}|^ | $/g, (blanks) => '\\x20'.repeat(blanks.length));
+}
+
+/** @param {string} text @param {number} most */
+export function shortenedInMiddle(text, most) {
+  const letters = [...text];
+  if (letters.length <= most) return text;
+  const kept = Math.floor((most - 1) / 2);
+  return `${letters.slice(0, kept).join('')}…${letters.slice(-kept).join('')}`;
+}
+
 /** @param {string} text @param {number} most */
 export function shortened(text, most) {
   return text.length <= most ? text : `${text.slice(0, most - 1)}…`;
