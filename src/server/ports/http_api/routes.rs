@@ -37,6 +37,10 @@ const TIMEOUT_MS_MAX: u64 = 3_600_000;
 const SCAN_BYTES_MAX: u64 = 1024 * 1024;
 /// How long a watch waits with its status for an error, such as a missing right.
 const FIRST_MESSAGE_MAX: Duration = Duration::from_secs(10);
+/// Also says where the paths of the monitoring port are, because people confuse the two ports.
+const NO_SUCH_PATH: &str = "there is no such path; use /v1/keys/KEY, /v1/history/KEY, /v1/scan, /v1/write or /v1/watch, \
+    or open /browse/ in a browser; /console/, /metrics, /livez and /readyz are on the port of --listen-http, \
+    7402 by default";
 
 /// A key is the one in the path. It is empty if the request has the parameter `key` instead.
 pub(super) enum Route {
@@ -74,8 +78,7 @@ impl Route {
             (None, "/v1/write") => (Route::Write, "POST"),
             (None, "/v1/watch") => (Route::Watch, "GET"),
             (None, _) => {
-                let reason = "there is no such path; use /v1/keys/KEY, /v1/history/KEY, /v1/scan, /v1/write or /v1/watch";
-                let unknown = || Refusal::new(StatusCode::NOT_FOUND, "INVALID", reason);
+                let unknown = || Refusal::new(StatusCode::NOT_FOUND, "INVALID", NO_SUCH_PATH);
                 (Route::History(key_below("/v1/history").ok_or_else(unknown)?), "GET")
             }
         };

@@ -84,7 +84,7 @@ pub async fn serve(
     let console = console::router(node.clone(), address.port(), api_port)
         .layer(from_fn_with_state(hosts, rebinding::check_site));
     let node: Arc<dyn Service> = Arc::new(node);
-    let router = router(checks).merge(console).layer(from_fn_with_state(node, check_caller));
+    let router = router(checks, api_port).merge(console).layer(from_fn_with_state(node, check_caller));
     let service = router.into_make_service_with_connect_info::<Connection>();
     let server = axum::serve(LimitedListener::new(listener, tls), service).with_graceful_shutdown(stop);
     tokio::select! {
@@ -149,7 +149,7 @@ async fn keep_metrics() -> Infallible {
     }
 }
 
-fn router(checks: Arc<dyn Checks>) -> Router {
+fn router(checks: Arc<dyn Checks>, api_port: Option<u16>) -> Router {
     Router::new()
         // A relative address keeps the prefix that a proxy has removed.
         .route("/", get(|| async { Redirect::temporary("console/") }).options(readyz))
@@ -157,7 +157,7 @@ fn router(checks: Arc<dyn Checks>) -> Router {
         .route("/readyz", get(readyz).options(readyz))
         .route("/metrics", get(render_metrics))
         .route("/favicon.ico", get(|| async { StatusCode::NO_CONTENT }))
-        .fallback(not_found)
+        .fallback(move || not_found(api_port))
         .with_state(checks)
 }
 
@@ -192,7 +192,15 @@ async fn render_metrics() -> Response {
     ([(CONTENT_TYPE, METRICS_FORMAT)], metrics::render()).into_response()
 }
 
-async fn not_found() -> Response {
-    let body = "not found; available: /console/, /livez, /readyz, /readyz?verbose and /metrics\n";
+/// Also says where the paths of the HTTP API are, because people confuse the two ports.
+async fn not_found(api_port: Option<u16>) -> Response {
+    let api = match api_port {
+        Some(port) => format!("are on port {port} of this node (--listen-api)"),
+        None => "need a port of their own; start the node with --listen-api".to_owned(),
+    };
+    let body = format!(
+        "not found; available: /console/, /livez, /readyz, /readyz?verbose and /metrics\n\
+        the page for keys (/browse/) and the HTTP API (/v1/) {api}\n"
+    );
     (StatusCode::NOT_FOUND, body).into_response()
 }
