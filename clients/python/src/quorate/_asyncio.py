@@ -4,19 +4,21 @@ import asyncio
 import inspect
 import math
 from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, TypeVar, cast
 
 import grpc
 import grpc.aio
 
-from quorate import _process
+from quorate import _blocking, _idle, _process
 from quorate._connections import Connection, Connections
 from quorate._rules import arguments, failures
 from quorate._rules.effects import (
     CANCEL_DELAY_MAX,
     WATCH,
     Call,
+    Connect,
     Effect,
     Invoke,
     Join,
@@ -48,6 +50,7 @@ class Driver:
         self._requests = Streams(transport, Connections(transport, grpc), sender, _wake)
         self._streams: set[_Stream] = set()
         self._background: set[asyncio.Task[Any]] = set()
+        self._learning: asyncio.Task[None] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         _process.follow_forks(self)
 
@@ -67,6 +70,9 @@ class Driver:
 
     async def close(self) -> None:
         self._enter_loop()
+        _idle.forget(self)
+        if self._learning is not None:
+            self._learning.cancel()
         await _outlast_cancellation(self._spawn(self._close(set(self._background))))
 
     def call_soon(self, function: Callable[[], None]) -> None:
@@ -74,6 +80,16 @@ class Driver:
         if self._loop is not None:
             with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(function)
+
+    def maybe_learn(self) -> None:
+        """Uses the event loop and its connections while that runs, and otherwise a thread."""
+        if self._connections.is_closed or not self._sender.take_idle_round():
+            return
+        if (loop := self._loop) is not None and loop.is_running():
+            self.call_soon(self._start_learning)
+        elif not _process.has_gevent():
+            driver = _blocking.Driver(self._transport, self._sender, learns_while_idle=False)
+            _idle.start_round(lambda job: _learn_and_close(driver, job), driver.close)
 
     def has_watch(self) -> bool:
         return bool(self._streams)
@@ -83,9 +99,16 @@ class Driver:
         _process.inherited += [self._connections, self._requests, *self._streams]
         self._leave_loop()
 
+    def _start_learning(self) -> None:
+        if not self._connections.is_closed:
+            self._learning = asyncio.create_task(self.run(self._sender.learn_while_idle()))
+            self._learning.add_done_callback(_ignore_error)
+
     def _enter_loop(self) -> None:
         loop = asyncio.get_running_loop()
-        if self._loop is not None and self._loop is not loop:
+        if self._loop is loop:
+            return
+        if self._loop is not None:
             if not self._loop.is_closed():
                 raise arguments.invalid("client", "another event loop uses it; connect once in each loop")
             requests = self._requests
@@ -94,6 +117,8 @@ class Driver:
             for channel in channels:
                 self._spawn(channel.close())
         self._loop = loop
+        if not self._connections.is_closed:
+            _idle.follow(self)
 
     def _leave_loop(self) -> Connections:
         """Forgets all that belongs to the event loop. Watches continue on new connections."""
@@ -103,7 +128,7 @@ class Driver:
             turns.reset()
         earlier, self._connections = self._connections, self._connections.successor()
         self._requests = Streams(self._transport, self._requests.connections.successor(), self._sender, _wake)
-        self._loop, self._streams, self._background = None, set(), set()
+        self._loop, self._learning, self._streams, self._background = None, None, set(), set()
         return earlier
 
     async def _close(self, background: set[asyncio.Task[Any]]) -> None:
@@ -132,6 +157,8 @@ class Driver:
         match effect:
             case Call():
                 return await self._attempt(effect)
+            case Connect(address):
+                return self._connect(address)
             case Open():
                 return self._open(effect)
             case Receive(stream, timeout):
@@ -149,8 +176,8 @@ class Driver:
                 job = asyncio.create_task(self.run(steps))
                 job.add_done_callback(_ignore_error)
                 return job
-            case Join(jobs):
-                return (await asyncio.wait(jobs, return_when=asyncio.FIRST_COMPLETED))[0]
+            case Join(jobs, timeout):
+                return (await asyncio.wait(jobs, timeout=timeout, return_when=asyncio.FIRST_COMPLETED))[0]
 
     async def _attempt(self, effect: Call) -> Any:
         # With gevent, the threads of a stream would be greenlets, which an event loop does not run.
@@ -184,18 +211,37 @@ class Driver:
         return task.result()
 
     async def _send(self, effect: Call) -> Any:
+        if isinstance(effect.link, _Link):
+            is_closed = self._connections.is_closed
+            return failures.CLOSED if is_closed else await self._send_on(effect.link.connection, effect)
         connection = self._connections.take(effect.address, Use.LARGE if effect.is_large else Use.SMALL)
         if connection is None:
             return failures.CLOSED
         outcome = None
         try:
-            call = self._transport.start(connection.stub(effect.method), effect.request, effect.timeout)
-            outcome = [response async for response in call] if effect.method.is_stream else await call
-        except grpc.RpcError as error:
-            outcome = failure_of(effect.address, error)
+            outcome = await self._send_on(connection, effect)
         finally:
             self._give_back(connection, outcome)
         return outcome
+
+    async def _send_on(self, connection: Connection, effect: Call) -> Any:
+        try:
+            call = self._transport.start(connection.stub(effect.method), effect.request, effect.timeout)
+            return [response async for response in call] if effect.method.is_stream else await call
+        except grpc.RpcError as error:
+            return failure_of(effect.address, error, connection.use)
+
+    def _connect(self, address: str) -> Any:
+        connections, loop = self._connections, asyncio.get_running_loop()
+        if (connection := connections.take(address, Use.PROBE)) is None:
+            return failures.CLOSED
+
+        def end(is_kept: bool) -> None:
+            # The garbage collector can end a search after its event loop.
+            for channel in connections.end_probe(connection, is_kept) if loop.is_running() else []:
+                self._spawn(channel.close())
+
+        return _Link(connection, end)
 
     def _open(self, effect: Open) -> Any:
         connection = self._connections.take(effect.address, Use.WATCHES)
@@ -231,6 +277,18 @@ class Driver:
         task.add_done_callback(self._background.discard)
         task.add_done_callback(_ignore_error)
         return task
+
+
+class _Link:
+    def __init__(self, connection: Connection, end: Callable[[bool], None]) -> None:
+        self.connection = connection
+        self._end = end
+
+    def close(self) -> None:
+        self._end(False)
+
+    def keep(self) -> None:
+        self._end(True)
 
 
 class _Stream:
@@ -277,6 +335,13 @@ class _Stream:
             self._failure = failure_of(self._address, error)
             return self._failure
         return response if isinstance(response, WATCH.response) else end_of_stream(self._address)
+
+
+def _learn_and_close(driver: _blocking.Driver, job: "Future[None]") -> None:
+    try:
+        driver.learn(job)
+    finally:
+        driver.close()
 
 
 def _wake(ended: list[Request]) -> None:

@@ -12,12 +12,13 @@ from weakref import WeakSet
 
 import grpc
 
-from quorate import _process
+from quorate import _idle, _process
 from quorate._connections import Connection, Connections
 from quorate._rules import failures
 from quorate._rules.effects import (
     WATCH,
     Call,
+    Connect,
     Effect,
     Invoke,
     Join,
@@ -41,7 +42,8 @@ T = TypeVar("T")
 class Driver:
     """Has the channels of a client. Thread-safe."""
 
-    def __init__(self, transport: Transport, sender: Sender) -> None:
+    def __init__(self, transport: Transport, sender: Sender, learns_while_idle: bool = True) -> None:
+        self._learns_while_idle = learns_while_idle
         self._transport = transport
         self._sender = sender
         self._connections = Connections(transport, grpc)
@@ -63,8 +65,20 @@ class Driver:
                 resume, result = steps.throw, error
 
     def close(self) -> None:
-        for channel in self._connections.close():
-            channel.close()
+        _idle.forget(self)
+        _close_all(self._connections.close())
+
+    def maybe_learn(self) -> None:
+        if self._sender.take_idle_round():
+            _idle.start_round(self.learn, self.interrupt_learning)
+
+    def learn(self, job: "futures.Future[None]") -> None:
+        with suppress(futures.CancelledError):
+            self.run(_until_cancelled(self._sender.learn_while_idle(), job))
+
+    def interrupt_learning(self) -> None:
+        """The node does not answer. Other calls to it fail too, and are retried."""
+        _close_all(self._connections.remove(self._sender.routes.current))
 
     def has_watch(self) -> bool:
         return any(stream.is_open for stream in list(self._streams))
@@ -83,6 +97,9 @@ class Driver:
         match effect:
             case Call():
                 return self._attempt(effect)
+            case Connect(address):
+                connection = self._take(address, Use.PROBE)
+                return failures.CLOSED if connection is None else _Link(self._connections, connection)
             case Open():
                 return self._open(effect)
             case Receive(stream, timeout):
@@ -97,8 +114,8 @@ class Driver:
                 return _refuse_coroutine(function())
             case Start(steps):
                 return self._start(steps)
-            case Join(jobs):
-                return futures.wait(jobs, return_when=futures.FIRST_COMPLETED).done
+            case Join(jobs, timeout):
+                return futures.wait(jobs, timeout, futures.FIRST_COMPLETED).done
 
     def _attempt(self, effect: Call) -> Any:
         if (stream := self._requests.stream_for(effect)) is None:
@@ -116,18 +133,25 @@ class Driver:
         return self._call(outcome) if isinstance(outcome, Call) else outcome
 
     def _call(self, effect: Call) -> Any:
+        if isinstance(effect.link, _Link):
+            with effect.link.in_call:
+                return self._send(effect.link.connection, effect)
         connection = self._take(effect.address, Use.LARGE if effect.is_large else Use.SMALL)
         if connection is None:
             return failures.CLOSED
         outcome = None
         try:
-            response = self._transport.start(connection.stub(effect.method), effect.request, effect.timeout)
-            outcome = list(response) if effect.method.is_stream else response
-        except (grpc.RpcError, ValueError) as error:
-            outcome = self._failure_of(effect.address, error)
+            outcome = self._send(connection, effect)
         finally:
             self._give_back(connection, outcome)
         return outcome
+
+    def _send(self, connection: Connection, effect: Call) -> Any:
+        try:
+            response = self._transport.start(connection.stub(effect.method), effect.request, effect.timeout)
+            return list(response) if effect.method.is_stream else response
+        except (grpc.RpcError, ValueError) as error:
+            return self._failure_of(connection, error)
 
     def _open(self, effect: Open) -> Any:
         connection = self._take(effect.address, Use.WATCHES)
@@ -137,7 +161,7 @@ class Driver:
             call = self._transport.start(connection.stub(WATCH), effect.request, None)
         except (grpc.RpcError, ValueError) as error:
             self._give_back(connection, None)
-            return self._failure_of(effect.address, error)
+            return self._failure_of(connection, error)
         stream = _Stream(effect.address, call, lambda end: self._give_back(connection, end))
         self._streams.add(stream)
         return stream
@@ -162,19 +186,38 @@ class Driver:
 
     def _take(self, address: str, use: Use) -> Connection | None:
         _process.maybe_adapt_to_gevent()
+        if self._learns_while_idle and not self._connections.is_closed:
+            _idle.follow(self)
         return self._connections.take(address, use)
 
     def _give_back(self, connection: Connection, outcome: object) -> None:
         if self._connections.give_back(connection, outcome):
             connection.channel.close()
 
-    def _failure_of(self, address: str, error: Exception) -> failures.Failure:
+    def _failure_of(self, connection: Connection, error: Exception) -> failures.Failure:
         if isinstance(error, grpc.RpcError):
-            return failure_of(address, error)
+            return failure_of(connection.address, error, connection.use)
         # gRPC raises a `ValueError` if another thread has closed the channel.
-        if not self._connections.is_closed:
+        if not self._connections.is_closed and not connection.is_retired:
             raise error
-        return failures.no_answer(address, str(error))
+        return failures.no_answer(connection.address, str(error))
+
+
+class _Link:
+    def __init__(self, connections: Connections, connection: Connection) -> None:
+        self._connections = connections
+        self.connection = connection
+        self.in_call = threading.RLock()
+
+    def close(self) -> None:
+        self.connection.is_retired = True
+        _close_all(self._connections.end_probe(self.connection, is_kept=False))
+        # The program may fork or exit next, and no thread may be in gRPC then.
+        if self.in_call.acquire(timeout=_idle.THREAD_END_MAX):
+            self.in_call.release()
+
+    def keep(self) -> None:
+        _close_all(self._connections.end_probe(self.connection, is_kept=True))
 
 
 class _Stream:
@@ -229,6 +272,11 @@ class _Stream:
             self.is_open = False
             at_end(end)
             self._received.put(end)
+
+
+def _close_all(channels: list[Any]) -> None:
+    for channel in channels:
+        channel.close()
 
 
 def _wake(ended: list[Request]) -> None:

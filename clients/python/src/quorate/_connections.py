@@ -4,9 +4,10 @@ import threading
 from dataclasses import dataclass, field
 from typing import Any
 
+from quorate._certificates import Certificates
 from quorate._rules.effects import Method
 from quorate._rules.failures import Failure
-from quorate._transport import Certificates, Transport, Use
+from quorate._transport import Transport, Use
 
 # Calls on one connection. A node takes 1,024, but proxies only 100 or 128, and gRPC delays further ones
 # without an error. Full: another connection is opened.
@@ -54,12 +55,39 @@ class Connections:
                 use = Use.SMALL
             known = self._open.setdefault((address, use), [])
             found = next((each for each in known if not each.is_retired and each.calls < CALLS_MAX), None)
-            if found is None:
+            if found is None or use is Use.PROBE:
                 certificates = self._transport.read_certificates()
                 channel = self._transport.open_channel(self._api, address, use, certificates)
                 known.append(found := Connection(channel, address, use, certificates))
             found.calls += 1
             return found
+
+    def end_probe(self, connection: Connection, is_kept: bool) -> list[Any]:
+        """Ends the use `PROBE`. If kept, it replaces those for small requests. Returns channels to close."""
+        with self._mutex:
+            probes = self._open.get((connection.address, Use.PROBE), [])
+            if connection not in probes:
+                return []
+            probes.remove(connection)
+            if not is_kept:
+                return [connection.channel]
+            connection.use, connection.calls = Use.SMALL, 0
+            replaced = self._open.get((connection.address, Use.SMALL), [])
+            for each in replaced:
+                each.is_retired = True
+            self._open[connection.address, Use.SMALL] = [
+                connection,
+                *(each for each in replaced if each.calls),
+            ]
+            return [each.channel for each in replaced if not each.calls]
+
+    def remove(self, address: str) -> list[Any]:
+        """Returns the channels for small requests to a node. Closing them ends their calls."""
+        with self._mutex:
+            removed = self._open.pop((address, Use.SMALL), [])
+            for connection in removed:
+                connection.is_retired = True
+        return [connection.channel for connection in removed]
 
     def give_back(self, connection: Connection, outcome: object) -> bool:
         """Ends a call. Returns whether the driver must close the channel."""

@@ -10,6 +10,13 @@ from collections.abc import Callable
 from typing import Protocol
 from weakref import WeakSet
 
+import grpc
+
+# With earlier releases, gRPC can crash after any fork.
+_GRPC_FOR_FORKS = (1, 86)
+# Threads with this name have left gRPC before a fork.
+IDLE_THREAD = "quorate-idle"
+
 
 class Forkable(Protocol):
     """A driver."""
@@ -23,6 +30,9 @@ _DRIVERS: WeakSet[Forkable] = WeakSet()
 
 inherited: list[object] = []
 """The channels and calls of the parent process. The garbage collector must not close them in a child."""
+
+is_child_safe = False
+"""Whether gRPC is certain to work in the child of the latest fork."""
 
 
 def follow_forks(driver: Forkable) -> None:
@@ -66,10 +76,20 @@ def _warn_of_fork() -> None:
         warnings.warn(message, RuntimeWarning, stacklevel=2)
 
 
+def _judge_fork() -> None:
+    """Any other thread may be in gRPC, also for another library."""
+    global is_child_safe
+    release = tuple(int(part) for part in grpc.__version__.split(".")[:2])
+    others = {thread for thread in threading.enumerate() if thread.name != IDLE_THREAD}
+    has_watch = any(driver.has_watch() for driver in list(_DRIVERS))
+    is_child_safe = release >= _GRPC_FOR_FORKS and others <= {threading.current_thread()} and not has_watch
+
+
 def _continue_in_child() -> None:
     for driver in list(_DRIVERS):
         driver.continue_in_child()
 
 
 if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_judge_fork)
     os.register_at_fork(before=_warn_of_fork, after_in_child=_continue_in_child)

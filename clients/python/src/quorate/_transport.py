@@ -4,22 +4,19 @@ import logging
 import os
 import sys
 import time
-from codecs import BOM_UTF8
 from collections.abc import Iterator
-from contextlib import suppress
 from enum import Enum, auto
-from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import grpc
 
-from quorate._rules import arguments, failures
+from quorate._certificates import Certificates, CertificateSource
+from quorate._rules import failures
 from quorate._rules.effects import REQUESTS, Environment
 from quorate._rules.routes import Routes
 from quorate._rules.sender import Sender
 from quorate._rules.settings import Settings
 from quorate._token import TokenSource
-from quorate.errors import Invalid
 
 _LOG = logging.getLogger("quorate")
 
@@ -49,9 +46,6 @@ _PING_TIMEOUT_MS = 2_000
 # A ping waits behind the requests before it. A node gives a request this time to arrive.
 _PING_TIMEOUT_LARGE_MS = 30_000
 
-Certificates: TypeAlias = tuple[bytes, ...]
-"""The content of `ca.crt`, and maybe of `tls.key` and `tls.crt`."""
-
 
 class Use(Enum):
     """What a channel carries. Watches would fill the connection of requests, and large ones delay it."""
@@ -59,6 +53,7 @@ class Use(Enum):
     SMALL = auto()
     LARGE = auto()
     WATCHES = auto()
+    PROBE = auto()
 
 
 class Transport:
@@ -68,19 +63,11 @@ class Transport:
         self.token = TokenSource(settings.token, settings.token_file, _monotonic)
         self.has_streams = settings.has_streams
         self._tls_name = settings.tls_name
-        # The program may change its working directory later.
-        self._tls_dir = None if settings.tls_dir is None else settings.tls_dir.absolute()
-        self._certificates = None if self._tls_dir is None else _read_certificates(self._tls_dir)
+        self._certificates = None if settings.tls_dir is None else CertificateSource(settings.tls_dir)
 
     def read_certificates(self) -> Certificates | None:
-        """The current files. While they are being replaced, the last ones that could be read."""
-        if self._tls_dir is not None and self._certificates is not None:
-            with suppress(Invalid):
-                read = _read_certificates(self._tls_dir)
-                # Without its certificate, the client would have other rights.
-                if all(read) and len(read) >= len(self._certificates):
-                    self._certificates = read
-        return self._certificates
+        """The current files, or the last ones that were usable."""
+        return None if self._certificates is None else self._certificates.current()
 
     def open_channel(self, api: Any, address: str, use: Use, certificates: Certificates | None) -> Any:
         """A channel of `api`, which is the module `grpc` or `grpc.aio`."""
@@ -107,16 +94,19 @@ class Transport:
 
 
 def sender_of(settings: Settings, transport: Transport) -> Sender:
-    environment = Environment(_monotonic, lambda: time.time_ns() // 1_000_000, os.urandom, os.getpid)
+    environment = Environment(
+        _monotonic, lambda: time.time_ns() // 1_000_000, os.urandom, os.getpid, _LOG.warning
+    )
     return Sender(Routes(settings.endpoints, settings.cluster_id), environment, transport.token.maybe_reread)
 
 
-def failure_of(address: str, error: Any) -> failures.Failure:
-    """Converts a `grpc.RpcError` of either API."""
+def failure_of(address: str, error: Any, use: Use = Use.SMALL) -> failures.Failure:
+    """Converts a `grpc.RpcError` of either API. Probes fail as a matter of course, so they are not logged."""
     trailers = {name: value for name, value in error.trailing_metadata() or ()}
     text = error.details() or error.code().name
     failure = failures.of_status(address, text, trailers.get("grpc-status-details-bin", b""))
-    log_failure(address, failure)
+    if use is not Use.PROBE:
+        log_failure(address, failure)
     return failure
 
 
@@ -134,13 +124,3 @@ def _monotonic() -> float:
     if sys.platform == "linux":
         return time.clock_gettime(time.CLOCK_BOOTTIME)
     return time.monotonic()
-
-
-def _read_certificates(directory: Path) -> Certificates:
-    identity = [directory / "tls.key", directory / "tls.crt"]
-    paths = [directory / "ca.crt", *(identity if any(map(os.path.exists, identity)) else [])]
-    try:
-        # Some editors add a byte order mark, and concatenated files have it in the middle.
-        return tuple(path.read_bytes().replace(BOM_UTF8, b"") for path in paths)
-    except OSError as error:
-        raise arguments.invalid("tls_dir", f"read {error.filename}: {error.strerror}") from error

@@ -2,6 +2,8 @@
 
 import logging
 import shutil
+from base64 import b64decode
+from codecs import BOM_UTF8
 from contextlib import suppress
 from uuid import uuid4
 
@@ -111,6 +113,65 @@ def test_replaced_certificates_are_used_for_the_next_connection(
     shutil.copytree(secure.certificates / "client", tmp_path / "old", dirs_exist_ok=True)
     assert db.add(name, 1) == 1
     wait_until(lambda: db.get(name) and answered, "a stream has answered a request")
+
+
+def encrypted(key):
+    """OpenSSL asks for the password before it reads more than these headers."""
+    begin, rest = key.split(b"\n", 1)
+    return b"%s\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-256-CBC,%s\n\n%s" % (begin, b"0" * 32, rest)
+
+
+DAMAGES = {
+    "is empty": lambda _: b"",
+    "is in DER format": lambda pem: b64decode(b"".join(pem.splitlines()[1:-1])),
+    "is in UTF-16": lambda pem: pem.decode().encode("utf-16"),
+    "is truncated": lambda pem: pem[: len(pem) // 2],
+    "damaged": lambda pem: b"\n".join(pem.splitlines()[:2] + pem.splitlines()[-1:]),
+    "contains no": lambda _: b"text",
+}
+
+
+@pytest.fixture
+def files(secure, tmp_path):
+    """A copy of the files of a client."""
+    return shutil.copytree(secure.certificates / "client", tmp_path / "client")
+
+
+@pytest.mark.parametrize("file", ["ca.crt", "tls.crt", "tls.key"])
+def test_unusable_file_is_named_with_the_cause(files, file):
+    path = files / file
+    content = path.read_bytes()
+    for cause, damage in DAMAGES.items():
+        path.write_bytes(damage(content))
+        with pytest.raises(quorate.Invalid, match=f"{file} .*{cause}"):
+            quorate.connect(tls_dir=files)
+    path.unlink()
+    path.mkdir()
+    with pytest.raises(quorate.Invalid, match=f"{file}: Is a directory"):
+        quorate.aio.connect(tls_dir=files)
+
+
+def test_encrypted_key_and_the_key_of_another_certificate_are_invalid(secure, files):
+    other = (secure.certificates / "n1" / "tls.key").read_bytes()
+    for key, cause in [(other, "is not the key of tls.crt"), (encrypted(other), "is encrypted")]:
+        (files / "tls.key").write_bytes(key)
+        with pytest.raises(quorate.Invalid, match=f"tls.key {cause}"):
+            quorate.connect(tls_dir=files)
+
+
+def test_concatenated_files_with_byte_order_marks_and_comments_work(secure, connect, files, name):
+    both = b"".join(BOM_UTF8 + (files / file).read_bytes() for file in ("tls.crt", "tls.key"))
+    for file in ("tls.crt", "tls.key"):
+        (files / file).write_bytes(both)
+    (files / "ca.crt").write_bytes("# Zürich\n".encode() + BOM_UTF8 + (files / "ca.crt").read_bytes())
+    assert connect("blocking", secure.endpoints, tls_dir=files).add(name, 1) == 1
+
+
+def test_file_that_becomes_unusable_is_reported_and_not_used(secure, connect, kind, files, name, caplog):
+    db = connect(kind, secure.endpoints, tls_dir=files)
+    shutil.copy(secure.certificates / "n1" / "tls.key", files)
+    assert db.add(name, 1) == 1
+    assert caplog.text.count("tls.key is not the key of tls.crt") == 1
 
 
 @pytest.fixture(scope="module")

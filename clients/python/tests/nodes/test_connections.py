@@ -1,19 +1,25 @@
 """When a client opens connections."""
 
+import gc
+import select
 import socket
+import weakref
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import grpc
 import pytest
 
 import quorate
+from quorate import _idle
 from quorate._connections import Connections
+from quorate._rules import routes, sender
 from quorate._rules.settings import settings_of
 from quorate._transport import Transport, Use
 
-from .cluster import PATIENCE
+from . import clients
+from .cluster import PATIENCE, wait_until
 from .relay import Relay
 
 
@@ -36,6 +42,33 @@ def test_client_keeps_trying_a_failed_node_at_short_intervals(connect):
             for _ in range(15):
                 listener.accept()[0].close()
         assert request.exception(PATIENCE).reason == "CLOSED"
+
+
+def test_search_passes_silent_endpoints_and_closes_its_connections(cluster, connect, kind, name):
+    with ExitStack() as stack:
+        listeners = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(8)]
+        silent = [f"127.0.0.1:{listener.getsockname()[1]}" for listener in listeners]
+        db = connect(kind, [*silent, cluster.nodes[0].address])
+        with ThreadPoolExecutor() as pool:
+            assert sorted(pool.map(lambda _: db.add(name, 1), range(4))) == [1, 2, 3, 4]
+
+        assert len(select.select(listeners[1:], [], [], 0)[0]) >= 2
+        assert not any(each for (_, use), each in db._driver._connections._open.items() if use is Use.PROBE)
+
+
+def test_idle_client_learns_the_members_and_can_be_dropped(cluster, loop, kind, monkeypatch):
+    monkeypatch.setattr(_idle, "TICK", 0.02)
+    monkeypatch.setattr(sender, "IDLE_PAUSE", 0)
+    monkeypatch.setattr(routes, "LEARN_INTERVAL_MAX", 0.1)
+    db = clients.connect(kind, loop, cluster.nodes[0].address, timeout=PATIENCE)
+    db.get("k")
+    known = db._keys.sender.routes
+    known.addresses = (known.current,)
+    wait_until(lambda: len(known.addresses) == 3, "the client knows all nodes again")
+
+    driver = weakref.ref(db._driver)
+    del db
+    wait_until(lambda: gc.collect() >= 0 and driver() is None, "the client is collected")
 
 
 def test_no_connection_gets_more_calls_than_a_proxy_takes():

@@ -265,3 +265,67 @@ def test_children_work_after_concurrent_requests_of_the_parent(cluster, name, bu
         print(db.get(key).text)
     """
     assert output_after_bursts(cluster, program, name, is_fork_clean="aio" not in burst) == ["5"]
+
+
+# Idle clients ask for the members all the time.
+IDLE = """
+    import socket, time
+    from quorate import _idle
+    from quorate._rules import routes, sender
+
+    _idle.TICK, sender.IDLE_PAUSE, routes.LEARN_INTERVAL_MAX = 0.001, 0, 0
+
+    def take_turn_to_learn(known, address, now):
+        known._next_status_at[address] = now
+        return True
+
+    routes.Routes.take_turn_to_learn = take_turn_to_learn
+
+    def learn_again(db):
+        known = db._keys.sender.routes
+        known.addresses, known._outdated_at = (known.current,), 0
+        while len(known.addresses) < 3:
+            time.sleep(0.01)
+"""
+
+
+def with_idle_rounds(program):
+    return textwrap.dedent(IDLE) + textwrap.dedent(program)
+
+
+@pytest.mark.parametrize("before", ["", "from gevent import monkey; monkey.patch_all()"], ids=["", "gevent"])
+def test_program_ends_silently_while_idle_clients_ask_for_the_members(cluster, name, before):
+    program = """
+        db = quorate.connect(timeout=None)
+        db.get(key)
+        learn_again(db)
+        silent = socket.create_server(("127.0.0.1", 0))
+        waiting = quorate.connect(f"127.0.0.1:{silent.getsockname()[1]}", timeout=0.1)
+        try:
+            waiting.get(key)
+        except quorate.Unavailable:
+            time.sleep(0.1)
+            print("done")
+    """
+    assert output_after_bursts(cluster, with_idle_rounds(program), name, before=before) == ["done"]
+
+
+def test_idle_client_learns_the_members_after_its_event_loop(cluster, name):
+    first = "db = quorate.aio.connect(timeout=None); print(asyncio.run(db.add(key, 1)))"
+    assert output_after_bursts(cluster, first + with_idle_rounds("learn_again(db)"), name) == ["1"]
+
+
+def test_children_of_an_idle_client_learn_the_members_too(cluster, name):
+    program = """
+        db = quorate.connect(timeout=None)
+        db.get(key)
+        for _ in range(5):
+            learn_again(db)
+            if not (child := os.fork()):
+                learn_again(db)
+                db.add(key, 1)
+                os._exit(0)
+            assert os.waitpid(child, 0)[1] == 0
+        print(db.get(key).text)
+    """
+    assert output_after_bursts(cluster, with_idle_rounds(program), name) == ["5"]

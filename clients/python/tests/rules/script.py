@@ -1,5 +1,6 @@
 """A driver with scripted nodes and a simulated clock."""
 
+import math
 import random
 from collections import deque
 from dataclasses import dataclass
@@ -8,9 +9,11 @@ from google.rpc.status_pb2 import Status
 
 from quorate._rules import failures
 from quorate._rules.effects import (
+    GET,
     HEALTH,
     STATUS,
     Call,
+    Connect,
     Environment,
     Invoke,
     Join,
@@ -92,14 +95,36 @@ class ScriptedStream:
         self.is_closed = True
 
 
+@dataclass
+class ScriptedLink:
+    address: str
+    opened_at: float
+    end: str = ""
+
+    def close(self):
+        self.end = "closed"
+
+    def keep(self):
+        self.end = "kept"
+
+
 class ScriptedJob:
     """Runs when its result is needed."""
 
     def __init__(self, script, steps):
         self._script, self._steps = script, steps
+        self._began, self._outcome = script.time, None
 
     def result(self):
-        return self._script.run(self._steps)
+        return self._outcome[0] if self._outcome else self._script.run(self._steps)
+
+    def ends_at(self):
+        """Runs the steps with a clock of their own."""
+        if self._outcome is None:
+            now, self._script.time = self._script.time, self._began
+            self._outcome = self._script.run(self._steps), self._script.time
+            self._script.time = now
+        return self._outcome[1]
 
     def cancel(self):
         self._script.cancelled_jobs += 1
@@ -111,14 +136,20 @@ class Script:
     def __init__(self, *answers, otherwise=None, nodes="abc", members=None, down="", cluster=b""):
         self.answers, self.otherwise = deque(answers), otherwise
         self.members, self.down, self.paused = members or nodes, down, ""
-        self.not_ready = ""
+        self.not_ready = self.full = self.standbys = ""
+        self.latency = 0
+        """The time of a health check, a status and the read of a probe."""
         self.clusters = {}
         """The ids of the nodes that do not belong to `CLUSTER`."""
         self.has_token_file = False
         self.time = 0.0
         self.jobs_max = self.cancelled_jobs = 0
         self.calls, self.opens, self.streams, self.sleeps = [], [], [], []
-        environment = Environment(lambda: self.time, self.wall_ms, random.Random(1).randbytes, lambda: 1)
+        self.links, self.warnings = [], []
+        self.random = random.Random(1)
+        environment = Environment(
+            lambda: self.time, self.wall_ms, self.random.randbytes, lambda: 1, self.warnings.append
+        )
         sender = Sender(Routes(list(nodes), cluster), environment, lambda: self.has_token_file)
         self.keys = Keys(sender, self.run, timeout=10)
 
@@ -152,11 +183,13 @@ class Script:
             case Call(address, timeout=timeout) if address in self.paused:
                 self.time += timeout
                 return failures.no_answer(address, "deadline exceeded")
-            case Call(address, method) if method is HEALTH:
-                return method.response.FromString(NOT_SERVING if address in self.not_ready else SERVING)
-            case Call(method=method) if method is STATUS:
-                members = [Member(client_address=address) for address in self.members]
-                return StatusResponse(cluster_id=self.clusters.get(effect.address, CLUSTER), members=members)
+            case Call(address, method, timeout=timeout) if effect.link or method in (HEALTH, STATUS):
+                self.time += min(self.latency, timeout)
+                is_late = self.latency > timeout
+                return failures.no_answer(address, "deadline exceeded") if is_late else self.describe(effect)
+            case Connect(address):
+                self.links.append(ScriptedLink(address, self.time))
+                return self.links[-1]
             case Call(timeout=timeout):
                 self.calls.append(effect)
                 return self.answer(timeout) or failures.no_answer(effect.address, "deadline exceeded")
@@ -177,10 +210,26 @@ class Script:
                 return function()
             case Start(steps):
                 return ScriptedJob(self, steps)
+            case Join(jobs, timeout) if timeout is not None:
+                first = min((job.ends_at() for job in jobs), default=math.inf)
+                self.time = max(self.time, min(first, self.time + timeout))
+                return [job for job in jobs if job.ends_at() <= self.time]
             case Join(jobs):
                 self.jobs_max = max(self.jobs_max, len(jobs))
                 # The last one overtakes the others.
                 return jobs[-1:]
+
+    def describe(self, call):
+        """What a node says about itself."""
+        address, is_ready = call.address, call.address not in self.not_ready
+        if call.method is HEALTH:
+            return HEALTH.response.FromString(SERVING if is_ready else NOT_SERVING)
+        if call.method is GET and address in self.full:
+            return refusal("overloaded", 100)
+        if call.method is GET:
+            return found() if call.request.key and address in self.standbys else kv_pb2.GetResponse()
+        members = [Member(client_address=each) for each in self.members]
+        return StatusResponse(cluster_id=self.clusters.get(address, CLUSTER), members=members, ready=is_ready)
 
     def answer(self, timeout):
         answer = self.answers.popleft() if self.answers else self.otherwise

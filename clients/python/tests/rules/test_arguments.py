@@ -15,7 +15,6 @@ import quorate
 from quorate import ops
 from quorate._rules.settings import settings_of
 from quorate._token import TokenSource
-from quorate._transport import Transport
 
 REFUSED = {
     "empty key": lambda db: db.get(""),
@@ -190,10 +189,3 @@ def test_token_from_a_pipe_is_read_once(tmp_path):
     source = TokenSource(None, path, itertools.count().__next__)
     assert not source.maybe_reread()
     assert source.current() == token
-
-
-def test_byte_order_marks_are_removed_from_concatenated_tls_files(tmp_path):
-    for name in ("ca.crt", "tls.crt", "tls.key"):
-        (tmp_path / name).write_text("\ufefffirst\n\ufeffsecond\n", "utf-8")
-    transport = Transport(settings_of({}, None, None, None, tmp_path, None))
-    assert transport.read_certificates() == (b"first\nsecond\n",) * 3

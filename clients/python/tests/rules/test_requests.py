@@ -21,7 +21,7 @@ def get(script):
 
 def test_time_of_an_attempt_doubles_after_each_timeout_within_one_deadline():
     script = Script(BROKEN, otherwise=SILENCE)
-    with pytest.raises(quorate.Unavailable, match="tried a, b, c"):
+    with pytest.raises(quorate.Unavailable, match="tried a, b"):
         script.run(script.keys.with_timeout(20).get("k"))
     assert [call.timeout for call in script.calls[:4]] == [2, 2, 4, 8]
     assert script.time == pytest.approx(20)
@@ -33,12 +33,12 @@ def test_large_request_has_time_for_its_size():
     assert (script.calls[0].timeout, script.calls[0].is_large) == (pytest.approx(6, abs=0.01), True)
 
 
-def test_each_paused_node_delays_a_request_by_two_seconds():
+def test_paused_nodes_delay_a_request_by_two_seconds_together():
     script = Script(found(), found())
     get(script)
     script.paused, script.keys.sender.routes.take_turn_to_learn = "ab", lambda *_: False
     get(script)
-    assert (script.time, script.calls[-1].address) == (4, "c")
+    assert (script.time, script.calls[-1].address) == (2, "c")
 
 
 @pytest.mark.parametrize("failure", [BROKEN, refusal("not_leader", 0), failures.of_status("a", "", b"\xff")])

@@ -175,3 +175,27 @@ def test_silent_watch_returns_to_its_endpoint_only_for_another_cluster(cluster, 
     script.clusters = {"a": cluster}
     script.run(watcher.next_event(until=1))
     assert "".join(opened.address for opened in script.opens) == addresses
+
+
+def test_watch_without_a_node_warns_once_a_minute():
+    script = Script(changes(resolved=5), BROKEN, nodes="a")
+    watcher = Watcher(script.keys.with_timeout(None), KeyRange(), Position(False, None))
+    script.run(watcher.next_event())
+    script.down = "a"
+    script.run(watcher.next_event(until=100))
+    cause = "reason=UNAVAILABLE message=a: connection refused"
+    assert script.warnings == [f"no node serves a watch, still trying: nodes=a {cause}"] * 2
+
+
+def test_short_outages_do_not_add_up_while_the_current_keys_arrive():
+    outage = [BROKEN, After(4, NO_LEADER)]
+    pages = [After(1, changes((b"a", b"1", 3))), After(12, changes((b"b", b"1", 3)))]
+    script = Script(*pages, *outage, *pages, *outage, *pages, changes(resolved=5))
+    assert (events(script, current=True)[-1], script.warnings) == (Resolved(5), [])
+
+
+def test_resolved_is_delivered_before_the_next_response_is_read():
+    script = Script(changes((b"a", b"1", 6), resolved=6), changes((b"b", b"1", 8), resolved=7))
+    watcher = watcher_of(script, after=5)
+    assert [script.run(watcher.next_event()) for _ in range(2)] == [Put(b"a", b"1", 6), Resolved(6)]
+    assert len(script.answers) == 1

@@ -21,13 +21,14 @@ CANCEL_DELAY_MAX = 1.0
 
 @dataclass(frozen=True)
 class Environment:
-    """The clocks, the random numbers and the process of a client."""
+    """The clocks, the random numbers, the process and the log of a client."""
 
     now: Callable[[], float]
     """Seconds of a monotonic clock. All deadlines use it."""
     wall_ms: Callable[[], int]
     random_bytes: Callable[[int], bytes]
     process_id: Callable[[], int]
+    warn: Callable[[str], None] = lambda _: None
 
     def jitter(self) -> float:
         """A random number from 0 to below 1."""
@@ -69,6 +70,16 @@ class Stream(Protocol):
         """Ends the call without waiting. A pending `Receive` gets a `Failure`."""
 
 
+class Link(Protocol):
+    """A connection that carries only the calls that name it. It ends with one of these methods."""
+
+    def close(self) -> None:
+        """Also ends its calls."""
+
+    def keep(self) -> None:
+        """Makes it the connection for small requests to its address."""
+
+
 class Job(Protocol):
     """Steps that run beside those that have started them."""
 
@@ -90,6 +101,14 @@ class Call:
     """Counts from the moment at which the driver sends the request."""
     is_large: bool = False
     """Such a request must not delay small ones, and may keep a slow link busy for all its time."""
+    link: Link | None = None
+
+
+@dataclass(frozen=True)
+class Connect:
+    """Result: a `Link`, which connects at its first call, or a `Failure` if the client is closed."""
+
+    address: str
 
 
 @dataclass(frozen=True)
@@ -149,10 +168,11 @@ class Start:
 
 @dataclass(frozen=True)
 class Join:
-    """Waits for the end of at least one job. Result: those that have ended."""
+    """Waits for the end of at least one job, or until the timeout. Result: those that have ended."""
 
     jobs: list[Any]
+    timeout: float | None = None
 
 
-Effect: TypeAlias = Call | Open | Receive | Sleep | Wait | Shield | Invoke | Start | Join
+Effect: TypeAlias = Call | Connect | Open | Receive | Sleep | Wait | Shield | Invoke | Start | Join
 Steps: TypeAlias = Generator[Effect, Any, T]

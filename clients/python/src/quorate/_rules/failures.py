@@ -4,6 +4,7 @@ Only `ErrorDetail` comes from a node. The gRPC code and the text may come from t
 and do not say what the node did.
 """
 
+import re
 from dataclasses import dataclass, replace
 
 from google.protobuf.message import DecodeError
@@ -15,6 +16,13 @@ from quorate.v1.error_pb2 import EFFECT_NONE, ErrorDetail
 from quorate.v1.kv_pb2 import DeleteRangeRequest, WriteRequest
 
 RETRY_SOON = 0.05
+# A failure after this time without an answer is no refusal of the connection.
+SILENCE_MIN = 0.45
+
+# The texts of gRPC for a ping or a handshake without an answer, which may have begun before the attempt.
+_SILENT_CONNECTION = re.compile(
+    r"keepalive (watchdog )?timeout|ping timeout|timed out|timeout occurred", re.I
+)
 
 _CLASSES: dict[str, type[QuorateError]] = {
     "INVALID": Invalid,
@@ -48,6 +56,12 @@ class Failure:
     """Whether the server does not know the method."""
     actual_cluster: bytes = b""
     """That of a node that has answered `WRONG_CLUSTER`."""
+    is_silence: bool = False
+    """Whether nothing at all has come back, as from a paused node or an address that drops packets."""
+
+    def after(self, seconds: float) -> "Failure":
+        """The same failure, given the time that the attempt has taken."""
+        return replace(self, is_silence=True) if seconds >= SILENCE_MIN and not self.is_from_node else self
 
     @property
     def is_history_lost(self) -> bool:
@@ -74,7 +88,10 @@ NO_TURN = Failure(
 
 
 def no_answer(address: str, text: str) -> Failure:
-    return Failure("UNAVAILABLE", f"{address}: {text}", RETRY_SOON, may_be_applied=True, is_from_node=False)
+    failure = Failure(
+        "UNAVAILABLE", f"{address}: {text}", RETRY_SOON, may_be_applied=True, is_from_node=False
+    )
+    return replace(failure, is_silence=True) if _SILENT_CONNECTION.search(text) else failure
 
 
 def of_status(address: str, text: str, trailer: bytes) -> Failure:

@@ -1,6 +1,7 @@
 """The addresses of the nodes. Any node serves any request, so a client uses one until it fails.
 
 The next node may be in a far region. So the client returns to an earlier given address when that is ready.
+An address that was silent gets no request until it has answered a probe or a check.
 """
 
 import math
@@ -8,7 +9,7 @@ import threading
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from quorate._rules.failures import RETRY_SOON, Failure
+from quorate._rules.failures import RETRY_SOON, SILENCE_MIN, Failure
 from quorate.v1.cluster_pb2 import StatusResponse
 
 # Nodes can join and leave without a failure that the client would notice.
@@ -21,6 +22,8 @@ RETURN_PAUSE_FIRST = 1.0
 RETURN_PAUSE_MAX = 8.0
 # Only this long without a check resets the pause: a node can be ready and still fail each request.
 RETURN_PAUSE_RESET = 60.0
+# For this time after a silent node, others may be silent for the same reason.
+SUSPICION = 10.0
 
 
 class Routes:
@@ -31,11 +34,15 @@ class Routes:
         self._given = self.addresses = tuple(dict.fromkeys(given))
         self.current = self._given[0]
         self._required_cluster = self.learned_cluster = cluster_id
-        self._connected: set[str] = set()
+        self.silent: set[str] = set()
+        self._silence_at = self._searching_until = self._returns_paused_until = -math.inf
+        self._answered_at: dict[str, float] = {}
+        """Only for addresses whose last attempt was answered."""
         self._outdated_at = -math.inf
         self._next_status_at: dict[str, float] = {}
         self._next_return_at = dict.fromkeys(self._given, -math.inf)
         self._return_pauses: dict[str, float] = {}
+        self._pause_after_silence = RETURN_PAUSE_FIRST
 
     def cluster_id(self, address: str) -> bytes:
         """The id to send. A reported address may lead to another cluster from here, as behind a tunnel."""
@@ -51,28 +58,90 @@ class Routes:
     def is_given(self, address: str) -> bool:
         return address in self._given
 
+    def may_be_one_of_several(self, status: StatusResponse) -> bool:
+        """Whether no cluster is known, and the given addresses may lead to another one than this."""
+        reported = {member.client_address for member in status.members}
+        return not self.learned_cluster and not reported.issuperset(self._given)
+
     def is_connected(self, address: str) -> bool:
-        return address in self._connected
+        return address in self._answered_at
 
-    def note_answer(self, address: str) -> None:
-        self._connected.add(address)
+    def has_just_answered(self, address: str, now: float) -> bool:
+        return now - self._answered_at.get(address, -math.inf) < SILENCE_MIN
 
-    def note_silence(self, address: str) -> None:
-        self._connected.discard(address)
+    def has_recent_silence(self, now: float) -> bool:
+        return now - self._silence_at < SUSPICION
+
+    def has_untried(self, tried: Collection[str]) -> bool:
+        return any(address not in tried and address not in self.silent for address in self.addresses)
+
+    def needs_search(self, address: str) -> bool:
+        return address in self.silent and len(self.addresses) > 1
+
+    def note_answer(self, address: str, now: float) -> None:
+        self._answered_at[address] = now
+        self.silent.discard(address)
+
+    def note_no_answer(self, address: str, is_silence: bool, now: float) -> None:
         self._outdated_at = -math.inf
+        # One request can be slow at a node that answers others.
+        if is_silence and self.has_just_answered(address, now):
+            return
+        self._answered_at.pop(address, None)
+        if is_silence:
+            self.silent.add(address)
+            self._silence_at = now
+
+    def note_probe(self, address: str, is_silent: bool) -> None:
+        if is_silent:
+            self.silent.add(address)
+        else:
+            self.silent.discard(address)
 
     def leave(self, failed: str, tried: Collection[str] = ()) -> str:
-        """The address for the next attempt. Of several requests that fail at a node, the first moves on."""
+        """The address for the next attempt. Of several requests that fail at a node, the first moves on.
+
+        Only a search leaves a silent node, because the next ones may be in the same zone.
+        """
         with self._mutex:
-            if self.current == failed:
-                self.current = self._from_current()[1 % len(self.addresses)]
-            return next((address for address in self._from_current() if address not in tried), self.current)
+            if self.current in self.silent:
+                return self.current
+            others = [address for address in self._from_current()[1:] if address not in self.silent]
+            candidates = [*others, failed] if self.current == failed else [self.current, *others]
+            self.current = candidates[0]
+            return next((address for address in candidates if address not in tried), self.current)
+
+    def take_turn_to_search(self, now: float, until: float) -> bool:
+        """Whether the caller should search. It has the turn until `end_search`, or at most until `until`."""
+        with self._mutex:
+            if now < self._searching_until:
+                return False
+            self._searching_until = until
+            return True
+
+    def continue_search(self, until: float) -> None:
+        self._searching_until = until
+
+    def end_search(self) -> None:
+        self._searching_until = -math.inf
+
+    def move_to(self, address: str, status: StatusResponse | None, now: float) -> None:
+        """Uses the node that a search has found."""
+        self.note_answer(address, now)
+        with self._mutex:
+            # The address can have left the members during the search.
+            self.addresses = tuple(dict.fromkeys([*self.addresses, address]))
+            self.current = address
+            self._returns_paused_until = now + RETURN_PAUSE_FIRST
+            self._pause_after_silence = RETURN_PAUSE_FIRST
+        if status is not None:
+            self.learn(address, status, now)
 
     def take_turn_to_return(self, now: float) -> str | None:
         """A given address that the caller should check, if one is due. Only one request gets each turn."""
         current = self.current
         preferred = self._given[: self._given.index(current)] if current in self._given else self._given
-        if not preferred:
+        if not preferred or now < self._returns_paused_until:
             return None
         with self._mutex:
             address = min(preferred, key=lambda given: self._next_return_at[given])
@@ -83,6 +152,11 @@ class Routes:
             self._next_return_at[address] = now + pause
             self._return_pauses[address] = min(2 * pause, RETURN_PAUSE_MAX)
             return address
+
+    def pause_returns(self, checked_at: float) -> None:
+        """Many silent endpoints must not delay more requests than one does."""
+        self._returns_paused_until = checked_at + self._pause_after_silence
+        self._pause_after_silence = min(2 * self._pause_after_silence, RETURN_PAUSE_MAX)
 
     def return_to(self, address: str, origin: str) -> None:
         """Uses a given address that is ready, unless the client has left `origin` meanwhile."""
@@ -101,9 +175,12 @@ class Routes:
         learned = self.learned_cluster
         return learned != cluster and (address != self.current or learned != learned_before)
 
+    def is_outdated(self, now: float) -> bool:
+        return now >= self._outdated_at
+
     def take_turn_to_learn(self, address: str, now: float) -> bool:
         """Whether the caller should ask this node for its status. Concurrent requests do not all ask."""
-        if now < self._outdated_at:
+        if not self.is_outdated(now):
             return False
         with self._mutex:
             if now < self._next_status_at.get(address, -math.inf):
@@ -123,6 +200,7 @@ class Routes:
                 return
             self.learned_cluster = status.cluster_id
             self.addresses = tuple(dict.fromkeys([*self._given, *filter(None, reported)]))
+            self.silent.intersection_update(self.addresses)
             if self.current not in self.addresses:
                 self.current = self.addresses[0]
             if reported and all(reported):

@@ -3,6 +3,7 @@
 # The annotations of inner functions would be evaluated for each request.
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
@@ -17,8 +18,9 @@ from quorate._rules.ids import PendingWrite, RequestIds
 from quorate._rules.pins import ClusterPin
 from quorate._rules.retries import ATTEMPT_FIRST, SMALL_BYTES_MAX
 from quorate._rules.routes import Routes
+from quorate._rules.search import Searcher
 from quorate._rules.turns import Turn, Turns
-from quorate.v1.cluster_pb2 import StatusRequest
+from quorate.v1.cluster_pb2 import StatusRequest, StatusResponse
 
 T = TypeVar("T")
 
@@ -29,6 +31,13 @@ DUE_MAX = 60.0
 # A request waits for the check of a given address at most this long, and at most this share of its time.
 RETURN_CHECK_MAX = 0.25
 RETURN_CHECK_SHARE = 0.1
+# The time for the next node to answer while others are silent. After it, the search begins.
+QUICK_CHECK_MAX = 0.5
+# An attempt for a lock takes at most this share of the time left, unless that is less than a first attempt.
+LOCK_ATTEMPT_SHARE = 1 / 3
+# An idle client asks for the members at most this often, and each time for at most the second value.
+IDLE_PAUSE = 5.0
+IDLE_ROUND_MAX = 30.0
 
 Attempt: TypeAlias = Callable[[str, float], Steps[T | Failure]]
 """Tries a request at the node with the given address, for at most the given time."""
@@ -53,8 +62,10 @@ class _Progress:
     place: retries.Place
     size: int
     is_write: bool
+    lane: Lane
     attempts: int = 0
     timeouts: int = 0
+    has_met_silence: bool = False
     attempted: dict[str, None] = field(default_factory=dict)
     tried_since_wait: set[str] = field(default_factory=set)
     check_timeouts: dict[str, int] = field(default_factory=dict)
@@ -71,6 +82,8 @@ class Sender:
         self.ids = RequestIds(environment)
         self.turns = {lane: Turns() for lane in Lane}
         self._lines = retries.Lines()
+        self._searcher = Searcher(routes, environment)
+        self._next_idle_round_at = -math.inf
         self._maybe_reread_token = maybe_reread_token
 
     def read(
@@ -109,16 +122,22 @@ class Sender:
         return outcome
 
     def repeat(
-        self, attempt: Attempt[T], deadline: float, lane: Lane | None, size: int = 0, is_write: bool = False
+        self,
+        attempt: Attempt[T],
+        deadline: float,
+        lane: Lane | None,
+        size: int = 0,
+        is_write: bool = False,
+        on_failure: Callable[[Failure], None] | None = None,
     ) -> Steps[T | Failure]:
         """The result of the first successful attempt, or the failure to report."""
         yield from self._maybe_return(deadline)
-        progress = _Progress(self.routes.current, deadline, retries.Place(self._lines), size, is_write)
-        turns = self.turns[lane or (Lane.LARGE if size > SMALL_BYTES_MAX else Lane.SMALL)]
+        lane = lane or (Lane.LARGE if size > SMALL_BYTES_MAX else Lane.SMALL)
+        progress = _Progress(self.routes.current, deadline, retries.Place(self._lines), size, is_write, lane)
         reported = None
         try:
             while True:
-                outcome = yield from self._attempt_in_turn(attempt, progress, turns)
+                outcome = yield from self._attempt_in_turn(attempt, progress, self.turns[lane])
                 if not isinstance(outcome, Failure):
                     progress.place.succeed()
                     return outcome
@@ -128,6 +147,8 @@ class Sender:
                 if failure.retry_after is None:
                     return failure
                 reported = retries.more_useful(reported, failure)
+                if on_failure is not None:
+                    on_failure(reported)
                 if not (yield from self._prepare_retry(progress, failure)):
                     break
         finally:
@@ -148,33 +169,71 @@ class Sender:
 
     def maybe_learn(self, address: str, deadline: float) -> Steps[Failure | None]:
         """Asks for the addresses if they may be outdated. Returns a failure if the node is down."""
-        began = self.environment.now()
-        if not self.routes.take_turn_to_learn(address, began):
+        if not self.routes.take_turn_to_learn(address, self.environment.now()):
             return None
-        timeout = min(self.time_left(deadline), ATTEMPT_FIRST)
-        outcome = yield from self._call(address, STATUS, StatusRequest(), timeout, 0)
+        outcome = yield from self._learn(address, deadline)
+        return outcome if isinstance(outcome, Failure) and not outcome.is_from_node else None
+
+    def take_idle_round(self) -> bool:
+        """Whether the driver should run `learn_while_idle`. Requests keep the addresses current otherwise."""
         now = self.environment.now()
-        if not isinstance(outcome, Failure):
-            self.routes.learn(address, outcome, now)
-            return None
-        # A node that is slow to report its status may still serve other requests.
-        self.routes.postpone_learning(address, now + 5 * (now - began))
-        return None if outcome.is_from_node else outcome
+        if now < self._next_idle_round_at or not self.routes.is_outdated(now):
+            return False
+        self._next_idle_round_at = now + IDLE_ROUND_MAX
+        return True
+
+    def learn_while_idle(self) -> Steps[None]:
+        """Asks the current node for the members, or else another ready node of its cluster."""
+        address, now = self.routes.current, self.environment.now()
+        deadline = now + IDLE_ROUND_MAX
+        try:
+            is_usable = not self.routes.needs_search(address)
+            if is_usable and self.routes.take_turn_to_learn(address, now):
+                outcome = yield from self._learn(address, deadline)
+                is_usable = outcome.is_from_node if isinstance(outcome, Failure) else outcome.ready
+            if not is_usable:
+                yield from self._searcher.maybe_find_ready_node(deadline)
+        finally:
+            self._next_idle_round_at = self.environment.now() + IDLE_PAUSE
+
+    def note(self, address: str, outcome: object, began: float) -> None:
+        """Remembers whether a node has answered an attempt."""
+        now = self.environment.now()
+        if isinstance(outcome, Failure) and not outcome.is_from_node:
+            self.routes.note_no_answer(address, outcome.after(now - began).is_silence, now)
+        else:
+            self.routes.note_answer(address, now)
 
     def time_left(self, deadline: float) -> float:
         return max(deadline - self.environment.now(), 0)
+
+    def _learn(self, address: str, deadline: float) -> Steps[StatusResponse | Failure]:
+        began = self.environment.now()
+        timeout = min(self.time_left(deadline), ATTEMPT_FIRST)
+        outcome: StatusResponse | Failure = yield from self._call(
+            address, STATUS, StatusRequest(), timeout, 0
+        )
+        now = self.environment.now()
+        if isinstance(outcome, Failure):
+            # A node that is slow to report its status may still serve other requests.
+            self.routes.postpone_learning(address, now + 5 * (now - began))
+        else:
+            self.routes.learn(address, outcome, now)
+        return outcome
 
     def _maybe_return(self, deadline: float) -> Steps[None]:
         address = self.routes.take_turn_to_return(self.environment.now())
         if address is None:
             return
-        origin = self.routes.current
+        origin, began = self.routes.current, self.environment.now()
         timeout = min(RETURN_CHECK_MAX, RETURN_CHECK_SHARE * self.time_left(deadline))
         outcome = yield Call(address, HEALTH, Empty(), timeout)
+        if retries.has_timed_out(self.environment.now() - began, timeout):
+            self.routes.pause_returns(began)
         # Silence is not noted, because each check would then cause a request for the status.
         if isinstance(outcome, Failure) or outcome.value != SERVING:
             return
-        self.routes.note_answer(address)
+        self.routes.note_answer(address, self.environment.now())
 
         # A client that has moved to a promoted standby must not return to its former source.
         if self.routes.is_given(origin) and not (yield from self._is_one_cluster(origin, address, deadline)):
@@ -196,7 +255,9 @@ class Sender:
         try:
             if not turn.is_granted and not (yield from self._wait_for_turn(turn, progress)):
                 return NO_TURN
-            limit = retries.attempt_time(progress.size, progress.timeouts)
+            if unreachable := (yield from self._avoid_silent_nodes(progress)):
+                return unreachable
+            limit = self._attempt_time(progress)
             unreachable = yield from self.maybe_learn(progress.address, progress.deadline)
             if unreachable := unreachable or (yield from self._maybe_check(progress, limit)):
                 return unreachable
@@ -205,10 +266,43 @@ class Sender:
             is_refused = isinstance(outcome, Failure) and outcome.reason == "UNAUTHENTICATED"
             if is_refused and self._maybe_reread_token():
                 outcome = yield from attempt(progress.address, limit)
-            progress.timeouts += retries.has_timed_out(self.environment.now() - began, limit)
+            if retries.has_timed_out(self.environment.now() - began, limit):
+                self._count_timeout(progress)
             return outcome
         finally:
             turns.end(turn)
+
+    def _avoid_silent_nodes(self, progress: _Progress) -> Steps[Failure | None]:
+        """Replaces a silent address with the result of a search."""
+        if progress.attempts and self._needs_quick_check(progress):
+            yield from self._check(progress.address, min(QUICK_CHECK_MAX, self.time_left(progress.deadline)))
+        if not self.routes.needs_search(progress.address):
+            return None
+        progress.attempted[progress.address] = None
+        failure = yield from self._searcher.leave_silent_node(progress.deadline)
+        progress.address = self.routes.current
+        return failure
+
+    def _needs_quick_check(self, progress: _Progress) -> bool:
+        """A lock has no time for a second silent node. The leader of its shard may have been the first."""
+        routes, address, now = self.routes, progress.address, self.environment.now()
+        if len(routes.addresses) == 1 or address in routes.silent or routes.has_just_answered(address, now):
+            return False
+        return routes.has_recent_silence(now) or (progress.lane is Lane.LOCKS and progress.timeouts > 0)
+
+    def _attempt_time(self, progress: _Progress) -> float:
+        limit = retries.attempt_time(progress.size, progress.timeouts)
+        if progress.lane is not Lane.LOCKS:
+            return limit
+        return min(limit, max(LOCK_ATTEMPT_SHARE * self.time_left(progress.deadline), ATTEMPT_FIRST))
+
+    def _count_timeout(self, progress: _Progress) -> None:
+        """A read may have a large answer. For a small write, a silent node is likelier than a slow link."""
+        is_small_write = progress.is_write and progress.size <= SMALL_BYTES_MAX
+        if is_small_write and self.routes.needs_search(progress.address) and not progress.has_met_silence:
+            progress.has_met_silence = True
+        else:
+            progress.timeouts += 1
 
     def _wait_for_turn(self, turn: Turn, progress: _Progress) -> Steps[bool]:
         """Gives up before the deadline: a write that is sent just before it has an unknown outcome."""
@@ -225,7 +319,7 @@ class Sender:
         progress.attempts += 1
         progress.attempted[progress.address] = None
         progress.tried_since_wait.add(progress.address)
-        has_untried = not progress.tried_since_wait.issuperset(self.routes.addresses)
+        has_untried = self.routes.has_untried(progress.tried_since_wait)
         if not retries.stays_at_node(failure):
             progress.address = self.routes.leave(progress.address, progress.tried_since_wait)
         if retries.is_long_refusal(failure):
@@ -239,7 +333,21 @@ class Sender:
         if wait:
             yield Sleep(wait)
             progress.tried_since_wait.clear()
+            if not retries.stays_at_node(failure):
+                yield from self._maybe_check_silent_node(progress)
         return True
+
+    def _maybe_check_silent_node(self, progress: _Progress) -> Steps[None]:
+        """All nodes that answer have refused a request. One that was silent may serve it by now."""
+        routes = self.routes
+        silent = [address for address in routes.addresses if address in routes.silent]
+        if not silent or routes.current in silent:
+            return
+        address = silent[int(self.environment.jitter() * len(silent))]
+        timeout = min(RETURN_CHECK_MAX, RETURN_CHECK_SHARE * self.time_left(progress.deadline))
+        outcome = yield Call(address, HEALTH, Empty(), timeout)
+        if not isinstance(outcome, Failure):
+            routes.note_answer(address, self.environment.now())
 
     def _wait_in_line(self, progress: _Progress) -> Steps[bool]:
         while self.time_left(progress.deadline) >= LINE_POLL + retries.ATTEMPT_MIN:
@@ -261,10 +369,15 @@ class Sender:
             return None
         began, timeouts = self.environment.now(), progress.check_timeouts.get(address, 0)
         timeout = min(self.time_left(progress.deadline), retries.attempt_time(0, timeouts))
-        outcome = yield Call(address, HEALTH, Empty(), timeout)
-        self._note(address, outcome)
+        failure = yield from self._check(address, timeout)
         has_timed_out = retries.has_timed_out(self.environment.now() - began, timeout)
         progress.check_timeouts[address] = timeouts + has_timed_out
+        return failure
+
+    def _check(self, address: str, timeout: float) -> Steps[Failure | None]:
+        began = self.environment.now()
+        outcome = yield Call(address, HEALTH, Empty(), timeout)
+        self.note(address, outcome, began)
         return outcome if isinstance(outcome, Failure) and not outcome.is_from_node else None
 
     def _call(
@@ -282,14 +395,9 @@ class Sender:
         sent.cluster_id = cluster or self.routes.cluster_id(address)
         if write is not None:
             sent.request_id = write.id.bytes
+        began = self.environment.now()
         outcome = yield Call(address, method, sent, timeout, size > SMALL_BYTES_MAX)
         if isinstance(outcome, Failure):
             outcome = of_method(address, method, outcome)
-        self._note(address, outcome)
+        self.note(address, outcome, began)
         return outcome
-
-    def _note(self, address: str, outcome: object) -> None:
-        if isinstance(outcome, Failure) and not outcome.is_from_node:
-            self.routes.note_silence(address)
-        else:
-            self.routes.note_answer(address)

@@ -33,7 +33,7 @@ BATCH_BYTES = 256 * 2**10
 
 def fits_stream(call: Call, concurrent: int) -> bool:
     """Whether a stream should carry an attempt, which is one of `concurrent` in progress."""
-    return concurrent >= CONCURRENT_MIN and call.method.field != "" and not call.is_large
+    return concurrent >= CONCURRENT_MIN and call.method.field != "" and not call.is_large and not call.link
 
 
 class Phase(Enum):

@@ -19,6 +19,9 @@ from quorate.v1.kv_pb2 import KeyRange, KeyVersion, WatchRequest, WatchResponse
 PROGRESS_MS = 5_000
 # How often a silent watch checks whether the client has moved to another cluster.
 ROUTE_CHECK_INTERVAL = 5.0
+# A watch without a node warns after the first time, which outlasts an election, and then at the interval.
+WARNING_DELAY = 5.0
+WARNING_INTERVAL = 60.0
 
 
 def watched_range(key: Data | None, prefix: Data | None, start: Data | None, end: Data | None) -> KeyRange:
@@ -99,6 +102,7 @@ class Watcher:
         self._stream: Stream | None = None
         self._address = ""
         self._cluster = self._learned_before = b""
+        self._warn_at = math.inf
         self._was_open = False
         self._is_closed = False
 
@@ -147,6 +151,8 @@ class Watcher:
             return None
         stream.close()
         self._stream = None
+        if outcome.is_silence:
+            self._sender.note(self._address, outcome, self._sender.environment.now())
         failure = self._sender.routes.interpret(self._address, outcome)
         if failure.retry_after is not None and not stays_at_node(failure) and not self._is_closed:
             self._sender.routes.leave(self._address)
@@ -181,7 +187,18 @@ class Watcher:
                 failure = yield from self._pin.attempt(address, send)
             return failure
 
-        return (yield from self._sender.repeat(attempt, deadline, Lane.WATCHES))
+        if self._warn_at == math.inf:
+            self._warn_at = self._sender.environment.now() + WARNING_DELAY
+        return (yield from self._sender.repeat(attempt, deadline, Lane.WATCHES, on_failure=self._maybe_warn))
+
+    def _maybe_warn(self, failure: Failure) -> None:
+        """An open watch raises no error during an outage, and would look like one without changes."""
+        environment = self._sender.environment
+        if environment.now() >= self._warn_at:
+            self._warn_at = environment.now() + WARNING_INTERVAL
+            nodes = ",".join(self._sender.routes.addresses)
+            cause = f"reason={failure.reason} message={failure.message}"
+            environment.warn(f"no node serves a watch, still trying: nodes={nodes} {cause}")
 
     def _open_at(self, address: str, until: float, cluster: bytes) -> Steps[Failure | None]:
         if self._is_closed:
@@ -191,14 +208,17 @@ class Watcher:
         request.keyspace, request.cluster_id = self._keys.keyspace, cluster
         self._cluster = cluster
         self._learned_before = self._sender.routes.learned_cluster
+        began = self._sender.environment.now()
         stream = yield Open(address, request)
         if isinstance(stream, Failure):
             return stream
         try:
             responses = yield from self._first_responses(stream, address, until)
+            self._sender.note(address, responses, began)
             if isinstance(responses, Failure):
                 return responses
             self._stream, self._address, self._was_open = stream, address, True
+            self._warn_at = math.inf
         finally:
             if self._stream is not stream or self._is_closed:
                 stream.close()
