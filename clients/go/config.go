@@ -42,7 +42,7 @@ type Config struct {
 	// requests share the messages of a stream, which is faster.
 	DisableStream bool
 	// Logger gets failed attempts at the level Debug, and problems of locks and watches at Warn.
-	// Default: none.
+	// Default: none, except that slog.Default gets a warning while a watch reaches no node.
 	Logger *slog.Logger
 }
 
@@ -68,7 +68,7 @@ func (c Config) withDefaults(getenv func(string) string) Config {
 
 	c.TLSName = cmp.Or(c.TLSName, getenv("QUORATE_TLS_NAME"))
 	c.Timeout = cmp.Or(c.Timeout, 10*time.Second)
-	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
+	c.Logger = cmp.Or(c.Logger, noLogger)
 	return c
 }
 

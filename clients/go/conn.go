@@ -38,9 +38,10 @@ const (
 )
 
 type conn struct {
-	http                       *http.ClientConn
-	address, scheme, authority string
-	token                      *tokenSource
+	http    *http.ClientConn
+	socket  *socket
+	address string
+	token   *tokenSource
 }
 
 // newConn returns when the server has accepted the socket. It closes the socket after an error.
@@ -72,7 +73,7 @@ func newConn(ctx context.Context, s *socket, address string, token *tokenSource,
 		s.Close()
 		return nil, err
 	}
-	return &conn{http: opened, address: address, scheme: s.scheme, authority: s.authority, token: token}, nil
+	return &conn{http: opened, socket: s, address: address, token: token}, nil
 }
 
 // call returns the messages of the response, at least one. The context has a deadline.
@@ -98,7 +99,7 @@ func (c *conn) call(ctx context.Context, m *method, request []byte) ([][]byte, *
 
 // start begins a call, without a time limit at the node if limitMs is 0. The caller closes the response.
 func (c *conn) start(ctx context.Context, m *method, body io.Reader, limitMs uint32) (*response, *failure) {
-	target := url.URL{Scheme: c.scheme, Host: c.authority, Path: m.path}
+	target := url.URL{Scheme: c.socket.scheme, Host: c.socket.authority, Path: m.path}
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, target.String(), body)
 	if err != nil {
 		return nil, notSent(c.address, err)
@@ -113,13 +114,24 @@ func (c *conn) start(ctx context.Context, m *method, body io.Reader, limitMs uin
 
 	answer, err := c.http.RoundTrip(request)
 	if err != nil {
-		return nil, noAnswer(c.address, describeBreak(err))
+		return nil, c.broken(err)
 	}
 	if answer.StatusCode != http.StatusOK {
 		answer.Body.Close()
 		return nil, noAnswer(c.address, "HTTP status "+answer.Status+"; unless this is a proxy, "+portAdvice)
 	}
-	return &response{answer, c.address, m}, nil
+	return &response{answer, c, m}, nil
+}
+
+// broken returns the failure of a call that has ended without a status.
+func (c *conn) broken(err error) *failure {
+	if errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled) {
+		return noAnswer(c.address, "no answer in time")
+	}
+	f := noAnswer(c.address, err)
+	// net/http has no value for this error.
+	f.isConnLost = strings.Contains(err.Error(), "client connection lost")
+	return f
 }
 
 // failureEnd follows the last message of a successful call.
@@ -127,8 +139,8 @@ var failureEnd = noAnswer("the node", "it has ended the call")
 
 type response struct {
 	*http.Response
-	address string
-	method  *method
+	conn   *conn
+	method *method
 }
 
 // next waits for a message.
@@ -137,16 +149,16 @@ func (r *response) next() ([]byte, *failure) {
 	if _, err := io.ReadFull(r.Body, header[:]); err == io.EOF {
 		return nil, r.status()
 	} else if err != nil {
-		return nil, noAnswer(r.address, describeBreak(err))
+		return nil, r.conn.broken(err)
 	}
 
 	length := binary.BigEndian.Uint32(header[1:])
 	if header[0] != 0 || length > messageBytesMax {
-		return nil, noAnswer(r.address, errDamaged)
+		return nil, noAnswer(r.conn.address, errDamaged)
 	}
 	message := make([]byte, length)
 	if _, err := io.ReadFull(r.Body, message); err != nil {
-		return nil, noAnswer(r.address, describeBreak(err))
+		return nil, r.conn.broken(err)
 	}
 	return message, nil
 }
@@ -160,23 +172,16 @@ func (r *response) status() *failure {
 		return failureEnd
 	case code == statusUnimplemented && r.method.firstRelease != "":
 		const format = "%s does not support %s; upgrade the nodes to %s or later"
-		return &failure{reason: "INVALID", message: fmt.Sprintf(format, r.address, r.method.path, r.method.firstRelease)}
+		return &failure{reason: "INVALID", message: fmt.Sprintf(format, r.conn.address, r.method.path, r.method.firstRelease)}
 	case code == statusUnimplemented:
-		f := noAnswer(r.address, "this is a port of another API, such as etcd's, or an old node; "+portAdvice)
+		f := noAnswer(r.conn.address, "this is a port of another API, such as etcd's, or an old node; "+portAdvice)
 		f.isUnimplemented = true
 		return f
 	default:
 		text, _ := url.PathUnescape(get("Grpc-Message"))
 		details, _ := base64.RawStdEncoding.DecodeString(strings.TrimRight(get("Grpc-Status-Details-Bin"), "="))
-		return failureOfStatus(r.address, cmp.Or(text, get("Grpc-Message"), "gRPC status "+strconv.Quote(code)), details)
+		return failureOfStatus(r.conn.address, cmp.Or(text, get("Grpc-Message"), "gRPC status "+strconv.Quote(code)), details)
 	}
-}
-
-func describeBreak(err error) string {
-	if errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled) {
-		return "no answer in time"
-	}
-	return err.Error()
 }
 
 func framed(message []byte) []byte {

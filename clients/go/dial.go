@@ -16,6 +16,8 @@ import (
 	"os"
 	"path/filepath"
 	"sync"
+	"sync/atomic"
+	"time"
 )
 
 const (
@@ -129,10 +131,13 @@ type socket struct {
 	authority string
 	reader    *bufio.Reader
 	greeting  func() error // waits for the first frame
+	created   time.Time
+	readAfter atomic.Int64 // the duration from created to the last bytes that arrived
 }
 
 func newSocket(conn, plain net.Conn, scheme, authority string) *socket {
 	s := &socket{Conn: conn, plain: plain, scheme: scheme, authority: authority, reader: bufio.NewReaderSize(conn, 32<<10)}
+	s.created = time.Now()
 	s.greeting = sync.OnceValue(s.checkGreeting)
 	return s
 }
@@ -141,7 +146,16 @@ func (s *socket) Read(into []byte) (int, error) {
 	if err := s.greeting(); err != nil {
 		return 0, err
 	}
-	return s.reader.Read(into)
+	count, err := s.reader.Read(into)
+	if count > 0 {
+		s.readAfter.Store(int64(time.Since(s.created)))
+	}
+	return count, err
+}
+
+// quietTime returns the time since the last bytes arrived.
+func (s *socket) quietTime() time.Duration {
+	return time.Since(s.created) - time.Duration(s.readAfter.Load())
 }
 
 // Close sends no last message of TLS, which could wait for a paused node.

@@ -41,6 +41,7 @@ type failure struct {
 	mayBeApplied    bool
 	isFromNode      bool
 	isUnimplemented bool
+	isConnLost      bool // a ping got no answer
 
 	// clockErrorMs must be added to the time in the request id. It is nil unless the node has refused that time.
 	clockErrorMs *int64

@@ -5,6 +5,7 @@ package quorate
 import (
 	"bytes"
 	"context"
+	"math"
 	"slices"
 	"sync"
 	"time"
@@ -81,7 +82,7 @@ func (p *pool) carry(ctx context.Context, address string, m *method, request []b
 	use := useSmall
 	if len(request) > smallBytesMax {
 		use = useLarge
-		if f := p.probe(ctx, address); f != nil {
+		if f := p.checkHealth(ctx, address); f != nil {
 			return nil, f
 		}
 	} else if m == methodLockWrite {
@@ -103,15 +104,18 @@ func (p *pool) carry(ctx context.Context, address string, m *method, request []b
 	return messages, f
 }
 
-// probe makes sure that a node answers. A paused one would take all the time of a large request.
-func (p *pool) probe(ctx context.Context, address string) *failure {
+// checkHealth makes sure that a node answers. A paused one would take all the time of a large request.
+func (p *pool) checkHealth(ctx context.Context, address string) *failure {
 	ctx, cancel := context.WithTimeout(ctx, max(attemptFirst, timeLeft(ctx)/4))
 	defer cancel()
 
-	if _, f := p.carry(ctx, address, methodHealth, nil); f != nil && ctx.Err() != nil {
-		return notSent(address, "no answer in time")
+	_, f := p.carry(ctx, address, methodHealth, nil)
+	if f == nil || ctx.Err() == nil && !f.isConnLost {
+		return nil
 	}
-	return nil
+	silence := notSent(address, "no answer in time")
+	silence.isConnLost = f.isConnLost
+	return silence
 }
 
 // noteBreak lets the next request check the node again. A proxy keeps its connection when its nodes have failed.
@@ -244,15 +248,24 @@ func (p *pool) reserve(address string, use use) *slot {
 	return s
 }
 
-// open returns when a node has answered on the connection. So a wrong port, or a proxy without a node, makes no
-// write uncertain.
 func (p *pool) open(address string, use use) (*conn, *failure) {
 	ctx, cancel := context.WithTimeout(p.life, openingTimeMax)
 	defer cancel()
 
+	c, result := p.connect(ctx, address, use)
+	if c == nil {
+		return nil, result.failure
+	}
+	p.routes.learn(address, result.status)
+	return c, nil
+}
+
+// connect returns a connection when a node has answered on it. So a wrong port, or a proxy without a node, makes
+// no write uncertain.
+func (p *pool) connect(ctx context.Context, address string, use use) (*conn, probeResult) {
 	socket, err := p.dialer.dial(ctx, address)
 	if err != nil {
-		return nil, notSent(address, err)
+		return nil, probeResult{address: address, failure: notSent(address, err)}
 	}
 	timeout := pingTimeout
 	if use == useLarge {
@@ -260,20 +273,84 @@ func (p *pool) open(address string, use use) (*conn, *failure) {
 	}
 	c, err := newConn(ctx, socket, address, p.token, timeout)
 	if err != nil {
-		return nil, notSent(address, err)
+		return nil, probeResult{address: address, failure: notSent(address, err)}
 	}
 
-	messages, f := c.call(ctx, methodStatus, withCluster(nil, methodStatus, p.routes.clusterAt(address)))
+	messages, f := c.call(ctx, methodStatus, p.statusRequest(address))
 	if f != nil && !f.isFromNode {
 		c.http.Close()
-		return nil, notSent("connect", f.message)
+		return nil, probeResult{address: address, failure: notSent("connect", f.message)}
 	}
+	return c, statusResult(address, messages, f)
+}
+
+func (p *pool) statusRequest(address string) []byte {
+	return withCluster(nil, methodStatus, p.routes.clusterAt(address))
+}
+
+func statusResult(address string, messages [][]byte, f *failure) probeResult {
 	status := new(statusResponse)
-	if f != nil || decode(messages[0], status) != nil {
-		status = nil
+	if f == nil && decode(messages[0], status) != nil {
+		f = noAnswer(address, errDamaged)
 	}
-	p.routes.learn(address, status)
-	return c, nil
+	if f != nil {
+		return probeResult{address: address, failure: f}
+	}
+	return probeResult{address: address, status: status}
+}
+
+func (p *pool) probe(ctx context.Context, address string, isShared bool) probeResult {
+	if isShared || p.hasSmallConn(address) {
+		messages, f := p.carry(ctx, address, methodStatus, p.statusRequest(address))
+		return statusResult(address, messages, f)
+	}
+
+	c, result := p.connect(ctx, address, useSmall)
+	if c != nil {
+		result.settle = func(isKept bool) {
+			if !isKept || !p.adopt(c) {
+				c.http.Close()
+			}
+		}
+	}
+	return result
+}
+
+func (p *pool) hasSmallConn(address string) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	return slices.ContainsFunc(p.slots, func(s *slot) bool {
+		return s.address == address && s.use == useSmall && !s.isRetired && s.isOpen() && s.conn.http.Err() == nil
+	})
+}
+
+// adopt returns false after close.
+func (p *pool) adopt(c *conn) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	if p.life.Err() != nil {
+		return false
+	}
+	s := &slot{address: c.address, use: useSmall, created: time.Now(), ready: make(chan struct{}), conn: c}
+	close(s.ready)
+	// In front, since an earlier opening may still wait for this node.
+	p.slots = slices.Insert(p.slots, 0, s)
+	return true
+}
+
+func (p *pool) quietTime(address string) time.Duration {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	quiet := time.Duration(math.MaxInt64)
+	for _, s := range p.slots {
+		if s.address == address && s.isOpen() {
+			quiet = min(quiet, s.conn.socket.quietTime())
+		}
+	}
+	return quiet
 }
 
 func (p *pool) release(s *slot) {
@@ -316,6 +393,15 @@ func (s *slot) wait(ctx context.Context) *failure {
 		return notSent(s.address, "no connection in time")
 	}
 	return s.failure
+}
+
+func (s *slot) isOpen() bool {
+	select {
+	case <-s.ready:
+		return s.conn != nil
+	default:
+		return false
+	}
 }
 
 func (s *slot) close() {

@@ -43,23 +43,44 @@ func (r *routes) isGiven(address string) bool {
 func (r *routes) next(tried []string) string {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
+	return r.firstUntried(slices.Index(r.addresses, r.current), tried)
+}
 
-	start := slices.Index(r.addresses, r.current)
+// firstUntried needs the mutex.
+func (r *routes) firstUntried(start int, tried []string) string {
 	for i := range r.addresses {
 		if address := r.addresses[(start+i)%len(r.addresses)]; !slices.Contains(tried, address) {
 			return address
 		}
 	}
-	return r.current
+	return r.addresses[start%len(r.addresses)]
 }
 
-// leave selects another node. Of several requests that fail at a node, only the first one does so.
-func (r *routes) leave(failed string) {
+// all returns a copy of the given and the reported addresses.
+func (r *routes) all() []string {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	return slices.Clone(r.addresses)
+}
+
+// leave selects another node, if possible one that was not tried. Of several requests that fail at a node, only
+// the first one does so.
+func (r *routes) leave(failed string, tried []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
 	if r.current == failed {
-		r.current = r.addresses[(slices.Index(r.addresses, failed)+1)%len(r.addresses)]
+		r.current = r.firstUntried(slices.Index(r.addresses, failed)+1, tried)
+	}
+}
+
+// moveTo uses the node that a search has found.
+func (r *routes) moveTo(address string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	if slices.Contains(r.addresses, address) {
+		r.current = address
 	}
 }
 

@@ -82,6 +82,13 @@ func (s *script) take() (answer any) {
 	return answer
 }
 
+func (s *script) probe(ctx context.Context, address string, _ bool) probeResult {
+	messages, f := s.call(ctx, address, methodStatus, nil)
+	return statusResult(address, messages, f)
+}
+
+func (s *script) quietTime(string) time.Duration { return time.Hour }
+
 func (s *script) maybeRereadToken() bool { return false }
 
 func (s *script) close() {}

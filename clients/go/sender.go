@@ -43,6 +43,10 @@ type transport interface {
 	call(ctx context.Context, address string, m *method, request []byte) ([][]byte, *failure)
 	// watch returns a function that waits for the next message. The call lasts as long as the context.
 	watch(ctx context.Context, address string, request []byte) (func() ([]byte, *failure), *failure)
+	// probe asks for the status. A connection that it opens is its own, unless isShared.
+	probe(ctx context.Context, address string, isShared bool) probeResult
+	// quietTime returns the time since any bytes arrived from an address.
+	quietTime(address string) time.Duration
 	// maybeRereadToken reads the token file at once, and reports whether there is one.
 	maybeRereadToken() bool
 	close()
@@ -58,6 +62,8 @@ type sender struct {
 	timeout   time.Duration
 	log       *slog.Logger
 	clock     clusterClock
+	searcher  *searcher
+	outageLog outageLog
 
 	small, large, watches permits
 
@@ -72,6 +78,7 @@ func newSender(t transport, r *routes, timeout time.Duration, log *slog.Logger) 
 	s.large = make(permits, largeAttemptsMax)
 	s.watches = make(permits, watchOpeningsMax)
 	s.life, s.stop = context.WithCancel(context.Background())
+	s.searcher = newSearcher(s.life, t, r)
 	s.tasks.Go(s.maintainRoutes)
 	return s
 }
@@ -79,6 +86,7 @@ func newSender(t transport, r *routes, timeout time.Duration, log *slog.Logger) 
 func (s *sender) close() {
 	s.stop()
 	s.transport.close()
+	s.searcher.close()
 	s.tasks.Wait()
 }
 
@@ -152,16 +160,32 @@ func sendOnce[R any](
 // attempt tries a request at one node.
 type attempt func(ctx context.Context, address string) *failure
 
+// retries is what one request knows of its earlier attempts.
+type retries struct {
+	limit         time.Duration // of the first attempt
+	tried         []string      // since the last pause
+	timeouts      int
+	hasMetSilence bool
+}
+
+// nextLimit doubles the time after each timeout, since a slow link may be the cause. It is not the cause if one
+// node was silent and another one is ready.
+func (r *retries) nextLimit(isSilenceExplained bool) time.Duration {
+	doublings := r.timeouts
+	if isSilenceExplained {
+		doublings--
+	}
+	return r.limit << min(doublings, doublingsMax)
+}
+
 // repeat makes attempts until one succeeds, and otherwise returns the failure to report. The context has a
 // deadline, and limit is the time of the first attempt.
 func (s *sender) repeat(ctx context.Context, lane permits, limit time.Duration, try attempt) *failure {
 	var reported *failure
-	var tried []string // since the last pause
-	timeouts := 0
+	r := retries{limit: limit}
 	total := timeLeft(ctx)
 	for attempts := 1; s.acquire(ctx, lane); attempts++ {
-		address := s.routes.next(tried)
-		f, hasTimedOut := s.tryWithin(ctx, limit<<min(timeouts, doublingsMax), address, try)
+		address, f := s.tryNext(ctx, &r, try)
 		lane.release()
 		if f == nil {
 			return nil
@@ -176,17 +200,13 @@ func (s *sender) repeat(ctx context.Context, lane permits, limit time.Duration, 
 			break
 		}
 
-		// A slow link may be the cause.
-		if hasTimedOut {
-			timeouts++
-		}
 		if !f.staysAtNode() {
-			s.routes.leave(address)
-			tried = append(tried, address)
+			r.tried = append(r.tried, address)
+			s.routes.leave(address, r.tried)
 		}
-		if f.staysAtNode() || slices.Contains(tried, s.routes.next(tried)) {
+		if f.staysAtNode() || slices.Contains(r.tried, s.routes.next(r.tried)) {
 			s.pause(ctx, f.retryAfter+doubled(backoffFirst, backoffMax, attempts, rand.Float64()))
-			tried = nil
+			r.tried = nil
 		} else if timeLeft(ctx) < min(attemptMin, total/2) {
 			s.waitForEnd(ctx)
 		}
@@ -198,19 +218,45 @@ func (s *sender) repeat(ctx context.Context, lane permits, limit time.Duration, 
 	return ended(ctx, reported)
 }
 
-func (s *sender) tryWithin(
-	ctx context.Context, limit time.Duration, address string, try attempt,
-) (f *failure, hasTimedOut bool) {
-	began := time.Now()
-	ctx, cancel := context.WithDeadline(ctx, began.Add(limit))
-	defer cancel()
+// tryNext selects a node, makes one attempt there, and returns its address.
+func (s *sender) tryNext(ctx context.Context, r *retries, try attempt) (string, *failure) {
+	proposed := s.routes.next(r.tried)
+	address, f := s.searcher.confirm(ctx, proposed)
+	if f != nil {
+		return address, f
+	}
+	if address != proposed {
+		r.tried = append(r.tried, proposed)
+	}
 
-	f = try(ctx, address)
+	began := time.Now()
+	limit := r.nextLimit(r.hasMetSilence && s.searcher.hasFoundReady(address))
+	if f = s.tryWithin(ctx, limit, address, try, r.limit > attemptFirst); f == nil || ctx.Err() == context.Canceled {
+		return address, f
+	}
+
+	// A node or a proxy can report the end of the time slightly early.
+	hasTimedOut := time.Since(began) >= limit/10*9
+	isSilent := s.searcher.noteFailure(address, f, began, hasTimedOut || ctx.Err() != nil)
+	if hasTimedOut {
+		r.timeouts++
+		r.hasMetSilence = r.hasMetSilence || isSilent
+	}
+	return address, f
+}
+
+func (s *sender) tryWithin(ctx context.Context, limit time.Duration, address string, try attempt, isLarge bool) *failure {
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	if isLarge {
+		go s.searcher.abandonIfSilent(ctx, address, cancel)
+	}
+
+	f := try(ctx, address)
 	if f != nil && f.reason == "UNAUTHENTICATED" && s.transport.maybeRereadToken() {
 		f = try(ctx, address)
 	}
-	// A node or a proxy can report the end of the time slightly early.
-	return f, f != nil && time.Since(began) >= limit/10*9
+	return f
 }
 
 // acquire returns false if the context or the client has ended.
@@ -300,8 +346,16 @@ func (s *sender) maintainRoutes() {
 func (s *sender) learnMembers() {
 	var tried []string
 	for address := s.routes.next(nil); !slices.Contains(tried, address); address = s.routes.next(tried) {
-		status := s.status(address)
+		began := time.Now()
+		status, f := s.askStatus(address)
 		s.routes.learn(address, status)
+		// The search learns the members from the node that it finds.
+		if f != nil && s.searcher.noteFailure(address, f, began, false) {
+			if run := s.searcher.check(address); run != nil {
+				run.wait(s.life)
+			}
+			return
+		}
 		if status != nil && bytes.Equal(status.ClusterID, s.routes.likelyCluster()) {
 			return
 		}
@@ -324,14 +378,19 @@ func (s *sender) canReturn(there *statusResponse, current string) bool {
 
 // status returns nil after any failure.
 func (s *sender) status(address string) *statusResponse {
+	status, _ := s.askStatus(address)
+	return status
+}
+
+func (s *sender) askStatus(address string) (*statusResponse, *failure) {
 	ctx, cancel := context.WithTimeout(s.life, attemptFirst)
 	defer cancel()
 
 	responses, f := sendOnce[statusResponse](ctx, s, address, request{method: methodStatus}, nil)
 	if f != nil {
-		return nil
+		return nil, f
 	}
-	return &responses[0]
+	return &responses[0], nil
 }
 
 // doubled returns the pause after so many failures. The jitter takes up to half of it, so that clients spread.

@@ -206,8 +206,10 @@ func (s *stream) end(cause *failure) {
 	if cause.isUnimplemented {
 		s.replaceAt = time.Now().Add(streamPauseLong)
 	}
+	f := noAnswer("the stream has ended", cause.message)
+	f.isConnLost = cause.isConnLost
 	for number := range s.waiting {
-		s.finish(number, streamResult{failure: noAnswer("the stream has ended", cause.message)})
+		s.finish(number, streamResult{failure: f})
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 	"iter"
 	"math/rand/v2"
 	"sync/atomic"
+	"time"
 )
 
 const watchProgressMs = 5000
@@ -98,7 +99,7 @@ func (w *Watch) next() (Event, error) {
 			w.position.events = w.position.events[1:]
 			return event, nil
 		case w.call == nil:
-			w.recoverFrom(w.connect())
+			w.recoverFrom(w.reconnect())
 		default:
 			w.recoverFrom(w.receive())
 		}
@@ -129,7 +130,8 @@ func (w *Watch) receive() *failure {
 	if w.call.isAbandoned.Load() {
 		f = noAnswer(w.call.address, "the client has moved to another cluster")
 	} else if f = routes.interpret(w.call.address, f); f.canRetry && !f.staysAtNode() && w.ctx.Err() == nil {
-		routes.leave(w.call.address)
+		w.client.sender.searcher.noteFailure(w.call.address, f, time.Now(), false)
+		routes.leave(w.call.address, nil)
 	}
 	w.call.cancel()
 	w.call = nil
@@ -154,6 +156,18 @@ func (w *Watch) recoverFrom(f *failure) {
 	if w.client.sender.sleep(w.ctx, rand.N(backoffMax)) {
 		w.client.sender.log.Warn("watch interrupted; reconnecting", "reason", f.reason, "message", f.message)
 	}
+}
+
+// reconnect reports an outage that outlasts Config.Timeout. Each interruption has that time anew.
+func (w *Watch) reconnect() *failure {
+	s := w.client.sender
+	f := w.connect()
+	if f == nil {
+		s.outageLog.end()
+	} else if f.canRetry && w.ctx.Err() == nil {
+		s.outageLog.report(s.log, f)
+	}
+	return f
 }
 
 func (w *Watch) connect() *failure {

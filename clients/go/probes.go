@@ -1,0 +1,98 @@
+// The decisions of a search: the order of its probes, and what their answers are worth. Pure.
+
+package quorate
+
+import (
+	"bytes"
+	"slices"
+	"time"
+)
+
+const (
+	probesAtOnce  = 3
+	probeInterval = 250 * time.Millisecond
+	// How long a search waits for a better answer after its last probe.
+	fallbackWait = 500 * time.Millisecond
+)
+
+// rank orders the results of probes, from the worst to the best.
+type rank int
+
+const (
+	rankSilent rank = iota
+	rankRefused
+	rankOtherCluster
+	rankNotReady
+	// The client knows no cluster yet, and this ready node may belong to a standby of the first endpoint.
+	rankReadyElsewhere
+	rankReady
+)
+
+// probeResult has either a status or a failure.
+type probeResult struct {
+	address string
+	status  *statusResponse
+	failure *failure
+	rank    rank
+	// settle keeps or closes the connection. It is nil unless the probe has opened one of its own.
+	settle func(isKept bool)
+}
+
+// probeOrder takes addresses from each third of a list in turn, since lists are ordered by zone. The order within
+// a third is random, so that no list is always slow, and so that clients spread.
+func probeOrder(addresses []string, shuffle func(count int, swap func(i, j int))) []string {
+	var thirds [probesAtOnce][]string
+	for i, address := range addresses {
+		index := i * probesAtOnce / len(addresses)
+		thirds[index] = append(thirds[index], address)
+	}
+	for _, third := range thirds {
+		shuffle(len(third), func(i, j int) { third[i], third[j] = third[j], third[i] })
+	}
+
+	var order []string
+	for i := range thirds[0] {
+		for _, third := range thirds {
+			if i < len(third) {
+				order = append(order, third[i])
+			}
+		}
+	}
+	return order
+}
+
+// rankOf judges the answer of a node. The cluster is unknownCluster for a new client.
+func rankOf(result probeResult, cluster []byte, firstEndpoint string) rank {
+	if f := result.failure; f != nil {
+		if f.isFromNode && f.reason != "WRONG_CLUSTER" {
+			return rankNotReady
+		}
+		return rankRefused
+	}
+
+	isNew := bytes.Equal(cluster, unknownCluster)
+	names := func(address string) bool { return slices.Contains(result.status.Members, member{address}) }
+	switch {
+	case !isNew && !bytes.Equal(result.status.ClusterID, cluster):
+		return rankOtherCluster
+	case !result.status.Ready:
+		return rankNotReady
+	case isNew && names(result.address) && !names(firstEndpoint):
+		return rankReadyElsewhere
+	default:
+		return rankReady
+	}
+}
+
+// patienceAfter returns how long a search still waits with its best result so far, and false if it has no limit.
+func patienceAfter(best rank, hasProbedAll bool) (time.Duration, bool) {
+	switch best {
+	case rankReadyElsewhere:
+		return probeInterval, true
+	case rankOtherCluster:
+		// A client does not return from another cluster, so a distant node of its own gets more time.
+		return 2 * fallbackWait, hasProbedAll
+	default:
+		return fallbackWait, hasProbedAll
+	}
+}
