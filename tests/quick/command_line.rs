@@ -16,6 +16,7 @@ mod placing;
 mod revert;
 mod scheduled;
 mod txn;
+mod typed;
 mod undo;
 mod users;
 mod watching;

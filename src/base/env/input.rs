@@ -1,13 +1,17 @@
 //! Reads text files in UTF-8 or UTF-16 and returns UTF-8 without a byte-order mark.
 //!
 //! Windows PowerShell writes UTF-16. Compressed and other binary files are refused with the name of their
-//! format.
+//! format. Every small file that a user names is read here, with a limit: the name may be that of a disk image or a device.
 
 use std::fs::File;
 use std::io;
-use std::io::{Cursor, Read};
+use std::io::{BufRead, Cursor, Read};
 use std::path::Path;
 
+/// Far more than any configuration, key, certificate or list of rules has.
+const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// Far more than an answer to a question has, or a command with an escaped key.
+const LINE_BYTES_MAX: u64 = 64 * 1024;
 /// Enough to recognize every format.
 const HEAD_BYTES: u64 = 6;
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -39,9 +43,45 @@ pub fn text(mut source: impl Read + Send + 'static) -> io::Result<Box<dyn Read +
 
 /// Reads a whole text file.
 pub fn read_file(path: &Path) -> io::Result<String> {
-    let mut content = String::new();
-    text(File::open(path)?)?.read_to_string(&mut content)?;
+    let content = read_all(text(File::open(path)?)?)?;
+    String::from_utf8(content).map_err(|_| invalid("the file is not UTF-8; save it as UTF-8"))
+}
+
+/// Reads a whole file as it is.
+pub fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
+    read_all(File::open(path)?)
+}
+
+/// Like [`read_bytes`], but a missing file is `None`.
+pub fn get_bytes(path: &Path) -> io::Result<Option<Vec<u8>>> {
+    match read_bytes(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        read => read.map(Some),
+    }
+}
+
+/// Reads a source to its end, and fails at the limit of a file.
+pub fn read_all(source: impl Read) -> io::Result<Vec<u8>> {
+    let mut content = Vec::new();
+    source.take(FILE_BYTES_MAX + 1).read_to_end(&mut content)?;
+    if content.len() as u64 > FILE_BYTES_MAX {
+        return Err(invalid(&format!("the file has more than {} MiB; check its name", FILE_BYTES_MAX >> 20)));
+    }
     Ok(content)
+}
+
+/// Reads a short line, and returns it without its LF. `None` at the end of the source.
+pub fn read_line(source: impl BufRead) -> io::Result<Option<Vec<u8>>> {
+    let mut line = Vec::new();
+    if source.take(LINE_BYTES_MAX + 1).read_until(b'\n', &mut line)? == 0 {
+        return Ok(None);
+    }
+
+    line.pop_if(|last| *last == b'\n');
+    if line.len() as u64 > LINE_BYTES_MAX {
+        return Err(invalid(&format!("the line has more than {} KiB", LINE_BYTES_MAX >> 10)));
+    }
+    Ok(Some(line))
 }
 
 enum Encoding {
@@ -154,6 +194,14 @@ mod tests {
         }
         assert_eq!(read(b"").as_deref(), Ok(""));
         assert_eq!(read(b"a").as_deref(), Ok("a"));
+    }
+
+    #[test]
+    fn an_endless_line_is_refused() {
+        let mut source = io::BufReader::new(b"yes\n".chain(io::repeat(b'y')));
+        assert_eq!(read_line(&mut source).unwrap(), Some(b"yes".to_vec()));
+        assert_eq!(read_line(&mut source).unwrap_err().to_string(), "the line has more than 64 KiB");
+        assert_eq!(read_line(io::empty()).unwrap(), None);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! The first line of the output has the addresses. After that, each line of the input gets one line as its answer, also if it
 //! fails. The input closes however the test ends, so the test needs no cleanup of its own.
 
-use std::io::{self, BufRead as _, BufReader, Read};
+use std::io::{self, BufReader, Read};
 use std::net::{Ipv4Addr, SocketAddr};
 
 use serde_json::{Value as Json, json};
@@ -11,6 +11,7 @@ use tokio::net::TcpSocket;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
+use quorate_base::env::input;
 use quorate_tools::commands::common::context::Context;
 use quorate_tools::commands::common::failure::Failure;
 
@@ -66,6 +67,7 @@ async fn serve(plan: &Plan, nodes: &mut TemporaryNodes<'_>, context: &Context) -
     context.environment.flush()?;
 
     while let Some(line) = lines.recv().await {
+        let line = line.map_err(|error| Failure::bad_input(format!("standard input: {error}")))?;
         let result = match control::parse(&line, plan.nodes) {
             Ok(control) => nodes.apply(control).await.map(|node_index| plan.name(node_index)),
             Err(reason) => Err(Failure::bad_input(reason)),
@@ -84,10 +86,15 @@ async fn serve(plan: &Plan, nodes: &mut TemporaryNodes<'_>, context: &Context) -
 }
 
 /// Reads on a thread of its own, since a read cannot be cancelled. The thread waits while a line is not taken.
-fn read_lines(input: Box<dyn Read + Send>) -> io::Result<mpsc::Receiver<Vec<u8>>> {
+fn read_lines(source: Box<dyn Read + Send>) -> io::Result<mpsc::Receiver<io::Result<Vec<u8>>>> {
     let (sender, receiver) = mpsc::channel(1);
     std::thread::Builder::new().spawn(move || {
-        let mut lines = BufReader::new(input).split(b'\n').map_while(Result::ok);
+        let mut source = BufReader::new(source);
+        // Other errors, such as that of a closed terminal, count as the end.
+        let mut lines = std::iter::from_fn(|| match input::read_line(&mut source) {
+            Err(error) if error.kind() != io::ErrorKind::InvalidData => None,
+            line => line.transpose(),
+        });
         lines.try_for_each(|line| sender.blocking_send(line))
     })?;
     Ok(receiver)

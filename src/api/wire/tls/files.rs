@@ -4,7 +4,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use quorate_base::env::files::{DiskFiles, Files as _};
+use quorate_base::env::input;
 
 /// The certificate of the node or client, followed by intermediate ones.
 pub const CERTIFICATE_FILE: &str = "tls.crt";
@@ -55,7 +55,7 @@ impl TlsFiles {
 }
 
 fn read(dir: &Path, name: &str) -> Result<Option<Vec<u8>>, String> {
-    DiskFiles.read(&dir.join(name)).map_err(|error| format!("{name}: {error}"))
+    input::get_bytes(&dir.join(name)).map_err(|error| format!("{name}: {error}"))
 }
 
 /// Whether users other than the owner and the group can read the private key.

@@ -16,6 +16,8 @@ use tokio_rustls::client::TlsStream;
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 
+use quorate_base::env::input;
+
 use crate::wire::tls::configs;
 use crate::wire::tls::files::{AUTHORITIES_FILE, CERTIFICATE_FILE, KEY_FILE, OwnFiles, TlsFiles};
 
@@ -45,7 +47,7 @@ impl OtherServerTls {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, String> {
-    std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))
+    input::read_bytes(path).map_err(|error| format!("{}: {error}", path.display()))
 }
 
 /// Replaces the names that the files have in a `--tls-dir`.

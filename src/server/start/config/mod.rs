@@ -15,6 +15,8 @@ use figment::providers::Serialized;
 use figment::value::{Dict, Value};
 use serde::Serialize;
 
+use quorate_base::env::input;
+
 use crate::start::config::flags::ServeFlags;
 use crate::start::options::{OptionError, Options};
 
@@ -117,7 +119,7 @@ fn check_not_empty(given: &Dict) -> Result<(), ConfigError> {
 
 fn read(path: &Path) -> Result<String, ConfigError> {
     let unreadable = |reason: String| ConfigError::File { path: path.to_owned(), reason };
-    let bytes = std::fs::read(path).map_err(|error| unreadable(error.to_string()))?;
+    let bytes = input::read_bytes(path).map_err(|error| unreadable(error.to_string()))?;
     String::from_utf8(bytes).map_err(|_| unreadable("the file is not UTF-8; save it as UTF-8".to_owned()))
 }
 

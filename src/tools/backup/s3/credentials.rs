@@ -12,6 +12,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 
 use quorate_api::wire::http_client::{HttpClient, HttpRequest};
+use quorate_base::env::input;
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::offload;
 
@@ -182,8 +183,8 @@ impl Issued {
 }
 
 async fn read_token(file: PathBuf) -> Result<String, String> {
-    let read = move || match std::fs::read_to_string(&file) {
-        Ok(token) => Ok(token.trim_start_matches('\u{feff}').trim().to_owned()),
+    let read = move || match input::read_file(&file) {
+        Ok(token) => Ok(token.trim().to_owned()),
         Err(error) => Err(format!("read the token in {}: {error}", file.display())),
     };
     offload(read).await

@@ -3,12 +3,13 @@
 mod silence;
 
 use std::io;
-use std::io::{BufRead, BufReader, BufWriter, IsTerminal, Read, Write};
+use std::io::{BufReader, BufWriter, IsTerminal, Read, Write};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use quorate_api::wire::request::Channel;
 use quorate_base::env::clock::Clock;
+use quorate_base::env::input;
 use quorate_base::env::rng::Randomness;
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::offload;
@@ -118,8 +119,8 @@ impl Environment {
     pub async fn confirm(&self, question: &str) -> Result<bool, Failure> {
         self.stderr.write_text(&format!("{question} [y/N] "));
         let stdin = BufReader::new(self.take_stdin()?);
-        let answer = offload(move || stdin.lines().next()).await.transpose()?.unwrap_or_default();
-        Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
+        let answer = offload(move || input::read_line(stdin)).await?.unwrap_or_default();
+        Ok(["y", "yes"].contains(&String::from_utf8_lossy(&answer).trim().to_lowercase().as_str()))
     }
 
     /// Writes to standard output, buffered until [`Environment::flush`].

@@ -4,7 +4,7 @@
 
 use std::fs::File;
 use std::io;
-use std::io::{Read as _, Write as _};
+use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -81,13 +81,12 @@ pub fn add(NewKeyArgs { file: path }: NewKeyArgs, context: &Context) -> Result<(
 }
 
 fn open_locked(path: &Path) -> io::Result<(File, Vec<u8>)> {
-    let mut file = File::options().read(true).append(true).create(true).open(path)?;
+    let file = File::options().read(true).append(true).create(true).open(path)?;
     if !file.metadata()?.is_file() {
         return Err(io::Error::other("is not a regular file"));
     }
     file.lock()?;
-    let mut content = Vec::new();
-    file.read_to_end(&mut content)?;
+    let content = input::read_all(&file)?;
     Ok((file, content))
 }
 

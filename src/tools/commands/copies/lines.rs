@@ -19,6 +19,10 @@ use crate::commands::copies::keyspace_map::KeyspaceMap;
 const BAD_LINES_SHOWN_MAX: usize = 10;
 /// How far to look for the end of the next line. Longer lines gain little from being sent together.
 const LOOK_AHEAD_BYTES: usize = 4 * 1024;
+/// How much of a line that is too long is read to find the next one, as for `--from-line`.
+const SKIPPED_BYTES_MAX: u64 = 256 * 1024 * 1024;
+/// The longest valid line, with CR and LF.
+const BUFFER_BYTES_MAX: usize = records::LINE_BYTES_MAX + 2;
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// A line that is not blank.
@@ -72,7 +76,8 @@ pub fn check_file(path: &Path, from_line: u64, within: Option<&Keyspace>) -> io:
             },
             Err(reason) => found.bad.push((line, reason)),
         }
-        if items.is_other_format || found.bad.len() == BAD_LINES_SHOWN_MAX {
+        let may_be_endless = items.lines.is_cut && !found.bad.is_empty();
+        if items.is_other_format || may_be_endless || found.bad.len() == BAD_LINES_SHOWN_MAX {
             break;
         }
     }
@@ -169,17 +174,25 @@ struct Lines<R> {
     source: BufReader<R>,
     line: u64,
     buffer: Vec<u8>,
+    /// Whether the last line has filled the buffer, and its rest is not read yet.
+    is_cut: bool,
 }
 
 impl<R: Read> Lines<R> {
     fn new(source: R) -> Lines<R> {
-        Lines { source: BufReader::with_capacity(256 * 1024, source), line: 0, buffer: Vec::new() }
+        Lines {
+            source: BufReader::with_capacity(256 * 1024, source),
+            line: 0,
+            buffer: Vec::new(),
+            is_cut: false,
+        }
     }
 
     /// Number, length including the line end, and text without surrounding white space.
     fn next(&mut self) -> io::Result<Option<(u64, u64, &[u8])>> {
+        self.skip_rest()?;
         self.buffer.clear();
-        let (mut length, end) = self.read_until(|byte| matches!(byte, b'\n' | b'\r'))?;
+        let (mut length, end) = self.read_until(is_line_end)?;
         if length == 0 {
             return Ok(None);
         }
@@ -188,6 +201,25 @@ impl<R: Read> Lines<R> {
         }
         self.line += 1;
         Ok(Some((self.line, length, self.text())))
+    }
+
+    /// Reads to the end of a line that was cut.
+    fn skip_rest(&mut self) -> io::Result<()> {
+        let mut skipped_bytes = 0;
+        while self.is_cut {
+            if skipped_bytes > SKIPPED_BYTES_MAX {
+                let reason = format!("line {} has more than {} MiB", self.line, SKIPPED_BYTES_MAX >> 20);
+                return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+            }
+
+            self.buffer.clear();
+            let (length, end) = self.read_until(is_line_end)?;
+            skipped_bytes += length;
+            if end == Some(b'\r') && self.source.fill_buf()?.starts_with(b"\n") {
+                self.source.consume(1);
+            }
+        }
+        Ok(())
     }
 
     /// Whether a line that is not blank can be returned without reading the source.
@@ -206,22 +238,27 @@ impl<R: Read> Lines<R> {
         text.trim_ascii()
     }
 
-    /// Adds to the buffer what fits. Returns the number of bytes read, and the end that was found.
+    /// Adds to the buffer what fits, and stops when it is full. Returns the number of bytes read, and the end that was found.
     fn read_until(&mut self, is_end: impl Fn(u8) -> bool) -> io::Result<(u64, Option<u8>)> {
         let mut length = 0;
         loop {
             let bytes = self.source.fill_buf()?;
             let at = bytes.iter().position(|byte| is_end(*byte));
             let (count, end) = at.map_or((bytes.len(), None), |at| (at + 1, Some(bytes[at])));
-            let room = records::LINE_BYTES_MAX + 2 - self.buffer.len();
+            let room = BUFFER_BYTES_MAX - self.buffer.len();
             self.buffer.extend_from_slice(&bytes[..count.min(room)]);
             self.source.consume(count);
             length += count as u64;
-            if end.is_some() || count == 0 {
+            self.is_cut = end.is_none() && count > room;
+            if end.is_some() || count == 0 || self.is_cut {
                 return Ok((length, end));
             }
         }
     }
+}
+
+fn is_line_end(byte: u8) -> bool {
+    matches!(byte, b'\n' | b'\r')
 }
 
 /// Within an object, CR is white space. A script leaves one there if it takes a number from a file of Windows.
@@ -278,10 +315,9 @@ mod tests {
     #[test]
     fn overlong_lines_are_truncated_and_the_next_line_is_read() {
         let mut text = vec![b'x'; records::LINE_BYTES_MAX + 1_000_000];
-        text.extend(b"\nnext\n");
+        text.extend(b"\r\nnext\n");
         let seen = lines(&text);
         assert!(records::parse(seen[0].2.as_bytes()).unwrap_err().contains("more than"));
-        assert_eq!(seen[0].1, records::LINE_BYTES_MAX as u64 + 1_000_001);
-        assert_eq!(seen[1].2, "next");
+        assert_eq!(seen[1], (2, 5, "next".to_owned()));
     }
 }

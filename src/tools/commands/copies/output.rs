@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use crate::commands::common::failure::Failure;
+use crate::commands::common::records::LINE_BYTES_MAX;
 
 const BUFFER_BYTES: usize = 256 * 1024;
 /// Block size for finding the last line of a partial file.
@@ -203,7 +204,8 @@ fn truncate_to_last_line(file: &mut File) -> io::Result<Option<Vec<u8>>> {
     file.set_len(end + 1)?;
     file.seek(SeekFrom::Start(start))?;
     let mut line = Vec::new();
-    file.read_to_end(&mut line)?;
+    Read::by_ref(file).take(LINE_BYTES_MAX as u64 + 1).read_to_end(&mut line)?;
+    file.seek(SeekFrom::End(0))?;
     Ok(Some(line.trim_ascii().to_vec()))
 }
 

@@ -10,6 +10,7 @@ use quorate_api::wire::tls::certificate::{Certificate, is_signed_by, read_pem};
 use quorate_api::wire::tls::files::{AUTHORITIES_FILE, CERTIFICATE_FILE, KEY_FILE};
 use quorate_api::wire::tls::pem;
 use quorate_base::env::files::{DiskFiles, Files};
+use quorate_base::env::input;
 
 use crate::commands::common::failure::Failure;
 use crate::commands::security::cert::authority;
@@ -226,7 +227,7 @@ fn first_pem(text: &str) -> String {
 }
 
 fn read(path: &Path) -> Result<Option<String>, Failure> {
-    let bytes = DiskFiles.read(path).map_err(|error| failed(path, &error))?;
+    let bytes = input::get_bytes(path).map_err(|error| failed(path, &error))?;
     let text = bytes.as_deref().map(pem::text).transpose();
     text.map_err(|reason| bad_file(path, &reason))
 }
