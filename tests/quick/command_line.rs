@@ -13,6 +13,7 @@ mod loads;
 mod moments;
 mod place;
 mod placing;
+mod positions;
 mod revert;
 mod scheduled;
 mod txn;
@@ -40,6 +41,9 @@ use tokio::net::TcpListener;
 use tokio::process::Command;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+
+/// How a suggested command with a position begins.
+const PINNED: &str = "quorate --endpoints n1:7400,n2:7400,n3:7400 --cluster c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1";
 
 /// The result of a command.
 #[derive(Debug, Clone, PartialEq)]
@@ -385,8 +389,9 @@ async fn delete_removes_a_key_or_a_range_and_prints_the_number_of_keys() {
     assert_eq!(run_command(&cluster, &["delete", "q"]).await.out(), "deleted 1\n");
     assert_eq!(run_command(&cluster, &["delete", "q"]).await.out(), "nothing changed\n");
     let result = run_command(&cluster, &["delete", "--prefix", "p/", "-o", "json"]).await;
-    let undo = "quorate --endpoints n1:7400,n2:7400,n3:7400 revert --prefix p/ \
-                --undo-delete 111411200000025007,111411200000025009,111411200000025011";
+    let undo = format!(
+        "{PINNED} revert --prefix p/ --undo-delete 111411200000025007,111411200000025009,111411200000025011"
+    );
     assert_eq!(result.json(), json!({ "deleted": 25_000, "before": "111411200000025006", "undo": undo }));
     assert!(cluster.state().data.is_empty());
 }
@@ -515,9 +520,10 @@ async fn an_import_from_standard_input_stops_at_an_invalid_line_and_can_resume_t
     all[149] = "no JSON".to_string();
     let result = run_with_stdin(&cluster, &["import", "-"], all.join("\n").as_bytes()).await;
     assert_eq!(result.code, 3);
-    let end = "149 records were stored; to continue: quorate --endpoints n1:7400,n2:7400,n3:7400 import - \
-               --began-after 111411200000000001 --from-line 150\n";
-    assert!(result.err.ends_with(end), "{}", result.err);
+    let end = format!(
+        "149 records were stored; to continue: {PINNED} import - --began-after 111411200000000001 --from-line 150\n"
+    );
+    assert!(result.err.ends_with(&end), "{}", result.err);
     all[149] = lines(150)[149].clone();
     let words = ["import", "-", "--from-line", "150"];
     let result = run_with_stdin(&cluster, &words, all.join("\n").as_bytes()).await;
@@ -593,8 +599,7 @@ async fn a_stopped_export_resumes_at_its_position() {
     cluster.state().pages_left = Some(1);
     let result = run_command(&cluster, &["export", output]).await;
     assert_eq!(result.code, 1, "{}", result.err);
-    let command =
-        format!("; to continue: quorate --endpoints n1:7400,n2:7400,n3:7400 export {output} --resume\n");
+    let command = format!("; to continue: {PINNED} export {output} --resume\n");
     assert!(result.err.ends_with(&command), "{}", result.err);
     assert!(!Path::new(output).exists());
     let partial = format!("{output}.partial");
@@ -846,8 +851,9 @@ async fn a_stopped_export_to_standard_output_reports_the_next_key() {
     cluster.state().pages_left = Some(1);
     let result = run_command(&cluster, &["export", "--prefix", "k"]).await;
     assert_eq!(result.code, 1, "{}", result.err);
-    let expected = "to get the remaining records: quorate --endpoints n1:7400,n2:7400,n3:7400 export --hex --start 6b3039393900 --end 6c\n";
-    assert!(result.err.ends_with(expected), "{}", result.err);
+    let expected =
+        format!("to get the remaining records: {PINNED} export --hex --start 6b3039393900 --end 6c\n");
+    assert!(result.err.ends_with(&expected), "{}", result.err);
     assert_eq!(records_in(&result.out).len(), 1_000);
     cluster.state().pages_left = None;
     let words = ["export", "--hex", "--start", "6b3039393900", "--end", "6c"];

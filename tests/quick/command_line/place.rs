@@ -120,7 +120,11 @@ impl Place {
 pub(super) async fn run_advice(cluster: &Cluster, message: &str, words: &str) {
     let commands =
         message.lines().filter_map(|line| line.split_once(": quorate --endpoints n1:7400,n2:7400,n3:7400 "));
-    let command = commands.map(|(_, command)| command).find(|command| command.starts_with(words));
+    let is_meant = |command: &&str| {
+        let pinned = format!("--cluster {} ", cluster.state().cluster);
+        command.trim_start_matches(&pinned).starts_with(words)
+    };
+    let command = commands.map(|(_, command)| command).find(is_meant);
     let command = command.unwrap_or_else(|| panic!("no `{words}` in {message}"));
     let result = run_command(cluster, &command.split(' ').collect::<Vec<_>>()).await;
     assert_eq!(result.code, 0, "{command}: {}", result.err);

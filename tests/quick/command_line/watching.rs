@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::run_command;
+use super::{PINNED, run_command};
 use crate::fake::Cluster;
 
 #[tokio::test(start_paused = true)]
@@ -22,7 +22,8 @@ async fn changes_are_printed_with_their_versions() {
         (&lines[0][..3], &lines[1][..2]),
         (&["put", "user/alice", "a\\tb"][..], &["delete", "user/alice"][..])
     );
-    assert!(printed.err.ends_with(&format!("to continue: --after {}\n", lines[1][2])), "{}", printed.err);
+    let next = format!("to continue: {PINNED} watch --prefix user/ --limit 2 --after {}\n", lines[1][2]);
+    assert!(printed.err.ends_with(&next), "{}", printed.err);
     let mut printed = run_command(&cluster, &[&watch[..], &["-o", "json"]].concat()).await.json_lines();
     printed.retain(|line| line.get("resolved").is_none());
     assert_eq!((&printed[0]["value"], &printed[1]["deleted"]), (&json!("a\tb"), &json!(true)));

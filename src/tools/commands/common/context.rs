@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value as Json;
 
+use quorate_api::error::Error;
 use quorate_base::types::ClusterId;
 use quorate_base::types::command::command_with;
 use quorate_client::sender::Options;
@@ -35,16 +36,33 @@ pub struct Context {
     pub environment: Environment,
     /// See [`Context::lasting_admin`].
     lasting_sender: OnceLock<Arc<Sender>>,
+    /// See [`Context::pin_cluster`].
+    pinned_cluster: OnceLock<ClusterId>,
 }
 
 impl Context {
     pub fn new(global: Global, environment: Environment) -> Context {
-        Context { global, environment, lasting_sender: OnceLock::new() }
+        Context { global, environment, lasting_sender: OnceLock::new(), pinned_cluster: OnceLock::new() }
+    }
+
+    /// Asks for the id of the cluster. Later clients accept only that cluster, and suggested commands name it.
+    ///
+    /// Call it before any work that can print a position: a version, a line of an import, or the rest of an export. After a
+    /// restore, another cluster answers at the same addresses. It would accept the position, and lack what came before.
+    pub async fn pin_cluster(&self, deadline: Duration) -> Result<(), Failure> {
+        let status = self.lasting_admin()?.status(Some(deadline)).await.map_err(failure_of_pinning)?;
+        self.pinned_cluster.get_or_init(|| status.cluster);
+        Ok(())
     }
 
     /// Formats a command that a message suggests. It works when pasted into a shell: values are quoted, and
-    /// the options of the connection are repeated if they were given.
+    /// the options of the connection are repeated if they were given. It names the cluster if that is pinned.
     pub fn command(&self, words: &str, flags: &[(&str, String)]) -> String {
+        self.command_for(self.cluster(), words, flags)
+    }
+
+    /// Like [`Context::command`], with a position of this cluster.
+    pub fn command_for(&self, cluster: Option<ClusterId>, words: &str, flags: &[(&str, String)]) -> String {
         let mut command = "quorate".to_owned();
         if self.global.has_endpoints {
             command = command_with(&command, &[("endpoints", self.endpoints().join(","))]);
@@ -57,6 +75,9 @@ impl Context {
         }
         if let Some(path) = self.global.access_token_file.as_ref().and_then(|token| token.path.clone()) {
             command = command_with(&command, &[("access-token-file", path)]);
+        }
+        if let Some(cluster) = cluster {
+            command = command_with(&command, &[("cluster", cluster.to_string())]);
         }
         command_with(&format!("{command} {words}"), flags)
     }
@@ -153,6 +174,11 @@ impl Context {
         }
     }
 
+    /// The only cluster that may answer.
+    fn cluster(&self) -> Option<ClusterId> {
+        self.global.cluster.or(self.pinned_cluster.get().copied())
+    }
+
     fn sender(&self, first: usize, deadline: Duration) -> Result<Arc<Sender>, Failure> {
         if self.global.access_token_file.is_some() && self.global.tls_dir.is_none() {
             let reason = "a token is sent only with TLS; add --tls-dir with a directory that has the ca.crt of the cluster";
@@ -160,7 +186,7 @@ impl Context {
         }
         self.global.tls().map_err(Failure::bad_input)?;
         self.global.access_token().map_err(Failure::bad_input)?;
-        let options = Options { deadline, cluster: self.global.cluster, first, ..Options::default() };
+        let options = Options { deadline, cluster: self.cluster(), first, ..Options::default() };
         self.new_sender(self.endpoints(), options)
     }
 
@@ -172,4 +198,16 @@ impl Context {
         }
         Ok(Arc::new(sender))
     }
+}
+
+fn failure_of_pinning(error: Error) -> Failure {
+    let is_other_cluster = matches!(error, Error::WrongCluster { .. });
+    let mut failure = Failure::from(error);
+    if is_other_cluster && let Some(message) = &mut failure.message {
+        message.push_str(
+            "; check --endpoints; after a restore or a promotion, the new cluster cannot continue or undo a command of \
+             the former one, so begin again",
+        );
+    }
+    failure
 }

@@ -140,7 +140,8 @@ impl BackupArgs {
         let flags: Vec<_> = flags.into_iter().flatten().collect();
         let create = context.command(&format!("backup create {} --incremental", shell_word(place)), &flags);
         let at = text::timestamp(at);
-        let export = context.command(&format!("export moment.jsonl --keyspaces --at {at}"), &[]);
+        let cluster = parse_cluster(&manifest.cluster).ok();
+        let export = context.command_for(cluster, &format!("export moment.jsonl --keyspaces --at {at}"), &[]);
         format!(
             "\nto undo a mistake in the running cluster, use `quorate revert --to {at}`\n\
              the cluster keeps its history for 10 minutes; to add it to the backups, run this at once, and then repeat \

@@ -53,6 +53,7 @@ A regular file appears under its name when it is complete; until then, the recor
 FILE.partial. Only the owner can read new files.
 
 After an error, the command exits with 1 or 2 and prints the command that continues the export.
+That command has --cluster, because a restored cluster cannot continue it.
 
 Each shard is read as of one moment, but different shards at different moments. With --at now, all
 shards are read at one timestamp, which is printed. It includes every write that was acknowledged
@@ -145,6 +146,7 @@ pub async fn run(mut args: ExportArgs, context: &Context) -> Result<(), Failure>
     let mut progress = Progress::start(&context.environment, "exported", None);
     let copying = copy(&args, &scope, range.clone(), &mut target, &mut progress, context);
     let copying = async {
+        context.pin_cluster(context.timeout()).await?;
         match args.timestamp().filter(|_| !range.is_empty()) {
             Some(at) => Hold::if_possible(context.snapshots()?, &range, at, copying).await,
             None => copying.await,

@@ -32,7 +32,7 @@ use quorate_client::kv::{Outcome, WriteOptions};
 
 use crate::backup::window::Window;
 use crate::commands::common::context::Context;
-use crate::commands::common::failure::{EXIT_ERROR, Failure};
+use crate::commands::common::failure::{EXIT_ERROR, Failure, Retry};
 use crate::commands::common::progress::Progress;
 use crate::commands::common::records::{Line, Record};
 use crate::commands::common::text;
@@ -128,8 +128,8 @@ enum Stop {
 
 pub async fn run(args: ImportArgs, context: &Context) -> Result<(), Failure> {
     let deadline = context.global.timeout.unwrap_or(TIMEOUT);
-    let kv = context.separate_kv(0, deadline)?.outlasting_overload();
-    let etcd = EtcdImport::new(kv.clone(), args.without_etcd);
+    let new_kv = || context.separate_kv(0, deadline).map(|kv| kv.outlasting_overload());
+    let etcd = EtcdImport::new(new_kv()?, args.without_etcd);
     let mut record_mapper = RecordMapper::start(args.keyspace.as_ref(), etcd, context).await?;
     if args.dry_run {
         record_mapper.set_dry_run();
@@ -137,6 +137,9 @@ pub async fn run(args: ImportArgs, context: &Context) -> Result<(), Failure> {
 
     let within = record_mapper.within().cloned();
     let (source, bytes_total) = open(&args, &mut record_mapper, context).await?;
+    pin_cluster(&args, deadline, context).await?;
+    let kv = new_kv()?;
+
     let (sender, lines) = mpsc::channel(GROUPS_WAITING_MAX);
     let from_line = first_line(&args, within.as_ref());
     let reader = tokio::task::spawn_blocking(move || lines::read_items(source, from_line, &sender));
@@ -173,6 +176,19 @@ pub async fn run(args: ImportArgs, context: &Context) -> Result<(), Failure> {
         context.note(&format!("to undo the import{how}: {undo}"));
     }
     import.finish(&args, undo, context)
+}
+
+/// The lines before a position are stored only in this cluster.
+async fn pin_cluster(args: &ImportArgs, deadline: Duration, context: &Context) -> Result<(), Failure> {
+    let mut pinned = context.pin_cluster(deadline).await;
+    if let Err(failure) = &mut pinned
+        && failure.retry != Some(Retry::AfterChange)
+        && let Some(message) = &mut failure.message
+    {
+        let command = continue_command(args, args.from_line, context);
+        message.push_str(&format!("; 0 records were stored; to continue: {command}"));
+    }
+    pinned
 }
 
 /// Runs `mapping` for as long as the consumer of its records runs.

@@ -234,6 +234,9 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
         let report = users.map(|users| users.list(context)).transpose()?.unwrap_or_default();
         return restore.print_plan(&args, &problems, &report).await;
     }
+    if args.new_name.is_some() {
+        context.pin_cluster(context.timeout()).await?;
+    }
     restore.run(&args, users.as_ref()).await
 }
 

@@ -106,8 +106,9 @@ fn range_of(args: &DeleteArgs) -> Result<KeyRange, Failure> {
 
 async fn delete_range(args: DeleteArgs, context: &Context) -> Result<(), Failure> {
     let range = range_of(&args)?;
-    let kv = args.keyspace.kv(context)?;
     let deadline = context.global.timeout.unwrap_or(DELETION_TIMEOUT);
+    context.pin_cluster(deadline).await?;
+    let kv = args.keyspace.kv(context)?;
 
     let deletion = RefCell::new(Deletion::default());
     let progress = || format!("deleted {} so far", counted(deletion.borrow().keys, "key"));

@@ -9,6 +9,7 @@ use serde_json::{Map, Value as Json};
 
 use quorate_api::error::Advice;
 use quorate_api::wire::output::change_object;
+use quorate_base::types::command::shell_word;
 use quorate_base::types::read::WatchStart;
 use quorate_base::types::request::KeyVersion;
 use quorate_base::types::{KeyRange, Timestamp};
@@ -27,7 +28,7 @@ use crate::commands::data::watch_portion::Portion;
 Prints `put` with the key, the value and the version, or `delete` with the key and the version, separated by
 tabs. Every change of a key is printed, and its versions rise. Changes of different keys can come in any
 order. With -o json, lines with `resolved` say that everything up to this timestamp has been printed: pass it
-to --after to continue there later. That works for 10 minutes by default.
+to --after to continue there later, with the --cluster that `status` prints. That works for 10 minutes by default.
 
 With --limit, changes are printed in the order of their versions, and the last write is printed completely.
 Then the command says where to continue. Without --limit, the version of the last printed change is not such a
@@ -78,12 +79,35 @@ impl WatchArgs {
         let progress = self.progress.unwrap_or(PROGRESS_DEFAULT);
         Ok(WatchOptions { ranges: self.keyspace.parts(&range), start, progress })
     }
+
+    /// The same watch, after this resolved timestamp.
+    fn continuation(&self, resolved: String, context: &Context) -> String {
+        let mut flags =
+            Vec::from_iter(self.keyspace.keyspace.iter().map(|name| ("keyspace", name.to_string())));
+        flags.extend(self.range.flags());
+        flags.extend(self.limit.map(|limit| ("limit", limit.to_string())));
+        flags.push(("after", resolved));
+
+        let words = format!("watch{}", self.encoding.flag());
+        match &self.key {
+            Some(key) if key.starts_with('-') => {
+                format!("{} -- {}", context.command(&words, &flags), shell_word(key))
+            }
+            Some(key) => context.command(&format!("{words} {}", shell_word(key)), &flags),
+            None => context.command(&words, &flags),
+        }
+    }
 }
 
 /// Prints changes until the limit is reached.
 pub async fn run(args: WatchArgs, context: &Context) -> Result<(), Failure> {
+    let options = args.options()?;
+    if args.limit.is_some() {
+        context.pin_cluster(context.timeout()).await?;
+    }
+
     let resolve = if args.limit.is_some() { Resolve::Promptly } else { Resolve::InIntervals };
-    let mut batches = watch::start_resolving(Arc::new(args.keyspace.kv(context)?), args.options()?, resolve);
+    let mut batches = watch::start_resolving(Arc::new(args.keyspace.kv(context)?), options, resolve);
     let mut portion = args.limit.map(|limit| Portion::new(limit, args.current));
     let prints_resolved = context.is_json() || args.progress.is_some();
     let mut has_begun = false;
@@ -109,7 +133,7 @@ pub async fn run(args: WatchArgs, context: &Context) -> Result<(), Failure> {
                 context.print_result(object, &format!("resolved\t{resolved}"))?;
             }
             Some(resolved) if is_complete => {
-                context.environment.notify(format!("to continue: --after {resolved}"))
+                context.environment.notify(format!("to continue: {}", args.continuation(resolved, context)))
             }
             Some(_) | None => {}
         }

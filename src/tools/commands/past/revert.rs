@@ -225,7 +225,9 @@ async fn carry_out(
 }
 
 async fn prepare(args: &RevertArgs, context: &Context) -> Result<Prepared, Failure> {
-    let (keys, backups, kv) = (args.keys()?, args.backups.open()?, context.kv()?.outlasting_overload());
+    let (keys, backups) = (args.keys()?, args.backups.open()?);
+    context.pin_cluster(context.timeout()).await?;
+    let kv = context.kv()?.outlasting_overload();
     let known = keyspaces(args, context).await?;
     let mut selection = Selection::new(keys, args.keyspace.keyspace.as_ref(), &known)?;
     let mistake = args.mistake.read(&mut selection, context).await?;
