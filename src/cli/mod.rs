@@ -6,6 +6,7 @@
 
 pub mod arguments;
 pub mod usage;
+mod warnings;
 pub mod host_names;
 mod manual_pages;
 pub mod decoders;
@@ -65,6 +66,9 @@ pub struct Cli {
     /// The command with its own options.
     #[command(subcommand)]
     pub command: Command,
+    /// For arguments that may be mistakes.
+    #[arg(skip)]
+    warnings: Vec<String>,
 }
 
 /// Every command.
@@ -123,6 +127,9 @@ pub fn parse(arguments: Vec<OsString>) -> Result<Cli, clap::Error> {
     cli.global.has_endpoints = is_typed("endpoints");
     cli.global.has_tls_dir = is_typed("tls_dir");
     cli.global.has_tls_name = is_typed("tls_name");
+
+    let (selected, given) = warnings::selected(&root, &matches);
+    cli.warnings = warnings::of_values(selected, given);
     Ok(cli)
 }
 
@@ -134,6 +141,10 @@ pub fn run(cli: Cli, environment: Environment) -> LocalBoxFuture<'static, Result
 
 async fn run_command(cli: Cli, environment: Environment) -> Result<(), Failure> {
     let context = Context::new(cli.global, environment);
+    for warning in cli.warnings {
+        context.environment.notify(format!("warning: {warning}"));
+    }
+
     let result = match (&context.global.traces, cli.command) {
         // A node has the same option for itself.
         (None, command) | (_, command @ Command::Serve(_)) => dispatch(command, &context).await,

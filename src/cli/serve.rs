@@ -27,9 +27,9 @@ use quorate_base::env::tasks::offload;
 use quorate_base::telemetry::log;
 use quorate_server as server;
 use quorate_server::start::config;
-use quorate_server::start::config::ConfigError;
 use quorate_server::start::config::flags::ServeFlags;
 use quorate_server::start::config::variables::unknown_variables;
+use quorate_server::start::config::{ConfigError, Loaded};
 use quorate_server::start::options::LogFormat;
 use quorate_server::{Machine, Running, StartError};
 use quorate_tools::commands::common::failure::{EXIT_ERROR, Failure};
@@ -89,7 +89,7 @@ pub fn make_data_directory(path: &Path) -> Result<(), Failure> {
 pub async fn run(args: Args) -> Result<(), Failure> {
     keep_new_files_private();
     let unknown = unknown_variables(std::env::vars_os(), &known_variables()).map_err(invalid_options)?;
-    let options = config::load(&args.flags).map_err(invalid_options)?;
+    let Loaded { options, warnings } = config::load_with_warnings(&args.flags).map_err(invalid_options)?;
     let format = match options.log_format {
         LogFormat::Auto => log::Format::Auto,
         LogFormat::Text => log::Format::Text,
@@ -98,6 +98,9 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     log::install(&options.log, format).map_err(|error| Failure::bad_input(error.to_string()))?;
     for variable in unknown {
         warn!(variable, "unknown environment variable ignored");
+    }
+    for (option, reason) in warnings {
+        warn!(option, reason, "value of an option may be a mistake");
     }
     if args.check {
         server::start::check(&options).await.map_err(not_started)?;

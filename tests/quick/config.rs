@@ -37,6 +37,17 @@ fn load(line: &str) -> Result<Options, ConfigError> {
     config::load(&flags(line))
 }
 
+#[test]
+fn values_in_force_that_may_be_mistakes_get_warnings() {
+    let file = toml("data_dir = \"~/data\"\nscrub_interval = \"2M\"\ndrain_timeout = \"1M\"\n");
+    let line = format!("--config {} --drain-timeout 1m --shutdown-delay 1M", file.path.display());
+    let loaded = config::load_with_warnings(&flags(&line)).unwrap();
+
+    let keys: Vec<&str> = loaded.warnings.iter().map(|(key, _)| *key).collect();
+    assert_eq!(keys, ["data_dir", "shutdown_delay", "scrub_interval"]);
+    assert_eq!(loaded.options.data_dir, PathBuf::from("~/data"));
+}
+
 struct Toml {
     _dir: tempfile::TempDir,
     path: PathBuf,

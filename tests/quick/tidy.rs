@@ -91,6 +91,9 @@ const IMPURE_PATHS: &[&str] = &["fs", "net", "thread", "process", "env"];
 const VALUES: &[&str] =
     &["IpAddr", "Ipv4Addr", "Ipv6Addr", "SocketAddr", "SocketAddrV4", "SocketAddrV6", "AddrParseError"];
 
+/// The only file that parses durations. Others may format them.
+const DURATION_HOME: &str = "src/base/types/duration.rs";
+
 const UNSAFE_HOMES: &[&str] = &["src/storage/engine/sled.rs", "src/cli/host_names.rs"];
 
 /// Besides the packages, the folders in which a module uses only the modules that are declared above it.
@@ -137,6 +140,7 @@ fn complaints(sources: &[Source]) -> Vec<String> {
             code.uses_only_what_is_above(sources, &mut found);
         }
         code.names_libraries_in_one_place(&mut found);
+        code.parses_no_durations(&mut found);
         if doc_of(&source.text).contains("Pure") {
             code.without_tests().is_pure(&mut found);
         }
@@ -317,6 +321,19 @@ impl<'a> Code<'a> {
                     "{}: the file is documented as pure and names `{}`",
                     self.location(word),
                     word.text
+                ));
+            }
+        }
+    }
+
+    fn parses_no_durations(&self, found: &mut Vec<String>) {
+        for (index, word) in self.words.iter().enumerate() {
+            let parses =
+                word.text == "humantime" && ["parse_duration", "Duration"].contains(&self.at(index, 2));
+            if parses && self.path != DURATION_HOME {
+                found.push(format!(
+                    "{}: durations may be parsed only in {DURATION_HOME}",
+                    self.location(word)
                 ));
             }
         }

@@ -18,6 +18,16 @@ pub fn command_with(command: &str, flags: &[(&str, String)]) -> String {
     command.to_owned() + &flags.collect::<String>()
 }
 
+/// The warning for a path whose `~` no shell has replaced, as in a file, in quotes, or after `=`.
+pub fn tilde_warning(path: &str) -> Option<String> {
+    path.starts_with('~').then(|| {
+        format!(
+            "{path} is in the working directory, because only a shell replaces ~; for the home directory, write its \
+             full path; for the working directory, write ./{path}"
+        )
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

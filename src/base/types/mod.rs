@@ -12,6 +12,7 @@ pub mod log;
 pub mod shard;
 pub mod number;
 pub mod size;
+pub mod duration;
 pub mod request;
 pub mod read;
 pub mod transaction;

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use crate::types::duration;
 use crate::types::report::{Load, Work};
 use crate::types::rule::Rule;
 
@@ -372,7 +373,7 @@ trait Setting: Sized {
 impl Setting for Duration {
     fn read(text: &str) -> Result<Duration, &'static str> {
         let expected = "a duration such as 90s or 5m";
-        let time = humantime::parse_duration(text).map_err(|_| expected)?;
+        let time = duration::parse(text).map_err(|_| expected)?;
         match time <= TIME_MAX {
             true => Ok(time),
             false => Err("at most a year"),

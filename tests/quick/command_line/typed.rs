@@ -20,3 +20,29 @@ async fn an_endless_file_is_refused_at_a_stated_limit() {
         assert!(result.code == 3 && result.err.contains(limit), "{line}: {}", result.err);
     }
 }
+
+#[tokio::test]
+async fn months_that_look_like_minutes_get_a_warning_and_stay_months() {
+    for line in [
+        "put a 1 --ttl 3M",
+        "--timeout 3M get a",
+        "get a --at 3M",
+        "user create app --token --expires 3M",
+        "placement set replace_after 3M",
+        "txn",
+    ] {
+        let words: Vec<&str> = line.split(' ').collect();
+        let result = run_with_stdin(&Cluster::new(), &words, b"put-ttl a 1 3M").await;
+        assert!(result.err.contains("3M is 91 days; for minutes, write 3m;"), "{line}: {}", result.err);
+    }
+
+    assert_eq!(run_line(&Cluster::new(), "put a 3M --ttl 3months").await.err, "");
+}
+
+#[tokio::test]
+async fn a_path_with_a_tilde_gets_a_warning() {
+    for line in ["import ~/a", "put a --file=~/a", "backup verify ~/a", "serve --config ~/a"] {
+        let result = run_line(&Cluster::new(), line).await;
+        assert!(result.err.contains("~/a is in the working directory"), "{line}: {}", result.err);
+    }
+}

@@ -16,9 +16,11 @@ use figment::value::{Dict, Value};
 use serde::Serialize;
 
 use quorate_base::env::input;
+use quorate_base::types::command::tilde_warning;
+use quorate_base::types::duration::months_warning;
 
 use crate::start::config::flags::ServeFlags;
-use crate::start::options::{OptionError, Options};
+use crate::start::options::{DECLARATIONS, OptionError, Options};
 
 /// Why the options are invalid.
 #[derive(Debug, thiserror::Error)]
@@ -70,12 +72,41 @@ fn hint(nearest: &Option<String>) -> String {
     nearest.as_ref().map_or_else(String::new, |key| format!("; did you mean {key:?}?"))
 }
 
+/// Valid options.
+#[derive(Debug)]
+pub struct Loaded {
+    pub options: Options,
+    /// For the values that probably mean something else than intended, each with the key of its option.
+    pub warnings: Vec<(&'static str, String)>,
+}
+
 /// Loads and checks the options. `flags` already contains the environment variables.
 pub fn load(flags: &ServeFlags) -> Result<Options, ConfigError> {
+    load_with_warnings(flags).map(|loaded| loaded.options)
+}
+
+/// Like [`load`], for a caller that shows warnings.
+pub fn load_with_warnings(flags: &ServeFlags) -> Result<Loaded, ConfigError> {
     check_not_empty(&flags.given)?;
-    match &flags.config {
-        Some(path) => merge(path, &options_in(path, &read(path)?)?, &flags.given),
-        None => merge(Path::new(""), &Dict::new(), &flags.given),
+    let (path, written) = match &flags.config {
+        Some(path) => (path.as_path(), options_in(path, &read(path)?)?),
+        None => (Path::new(""), Dict::new()),
+    };
+
+    let options = merge(path, &written, &flags.given)?;
+    let warnings = DECLARATIONS.iter().filter_map(|declared| {
+        let value = flags.given.get(declared.key).or(written.get(declared.key))?;
+        Some((declared.key, warning(declared.value, value.as_str()?)?))
+    });
+    Ok(Loaded { options, warnings: warnings.collect() })
+}
+
+/// The warning for the value of any option of the program. `value_name` is what the help text calls that value.
+pub fn warning(value_name: &str, text: &str) -> Option<String> {
+    match value_name {
+        "DURATION" | "TIME" | "MOMENT" => months_warning(text.trim().trim_end_matches(" ago")),
+        "DIR" | "DIRECTORY" | "FILE" | "PATH" | "PLACE" => tilde_warning(text),
+        _ => None,
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use quorate_base::types::duration;
 use quorate_base::types::rule::{Label, Labels};
 use quorate_cluster::node::members::initial_nodes::ListedNode;
 
@@ -229,7 +230,7 @@ pub(super) mod human_duration {
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
         let text = String::deserialize(deserializer)?;
-        humantime::parse_duration(&text).map_err(|error| {
+        duration::parse(&text).map_err(|error| {
             D::Error::custom(format!("{text:?} is not a duration such as 300ms, 5s or 10min: {error}"))
         })
     }

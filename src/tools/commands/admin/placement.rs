@@ -8,6 +8,7 @@ use comfy_table::ContentArrangement;
 use serde_json::{Value as Json, json};
 
 use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::duration;
 use quorate_base::types::operator::Goal;
 use quorate_base::types::overview::{Arrangement, Event, Overview, Setting};
 use quorate_base::types::policy::Policy;
@@ -258,7 +259,17 @@ fn is_size(name: &str) -> bool {
     name.split('.').next().is_some_and(|kind| kind.contains("bytes"))
 }
 
+fn is_duration(name: &str) -> bool {
+    let defaults = Policy::default().settings();
+    defaults.iter().any(|(known, default)| *known == name && duration::parse(default).is_ok())
+}
+
 async fn set(name: String, value: Option<String>, context: &Context) -> Result<(), Failure> {
+    if let Some(warning) = value.as_deref().filter(|_| is_duration(&name)).and_then(duration::months_warning)
+    {
+        context.environment.notify(format!("warning: {name}: {warning}"));
+    }
+
     let value = value.map(|value| stored_value(&name, value));
     let line = match &value {
         Some(value) => format!("{name} is {}", shown_value(&name, value)),

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_api::wire::tls::directory::ClientTls;
-use quorate_base::types::ClusterId;
+use quorate_base::types::{ClusterId, duration};
 use quorate_client::endpoints::Endpoints;
 
 use crate::commands::common::text::Format;
@@ -89,7 +89,7 @@ impl Global {
 
 /// Parses a time above zero, such as `500ms`.
 pub fn parse_time(text: &str) -> Result<Duration, String> {
-    let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let time = duration::parse(text)?;
     if time.is_zero() {
         return Err("must be greater than zero".to_string());
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use clap::ValueEnum;
 
 pub use quorate_api::wire::output::{insert_bytes, insert_ttl};
-use quorate_base::types::{GroupId, NodeId, RequestId, ShardId, Timestamp, Ttl};
+use quorate_base::types::{GroupId, NodeId, RequestId, ShardId, Timestamp, Ttl, duration};
 
 /// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Default)]
@@ -124,7 +124,7 @@ pub fn lines(text: &str) -> impl Iterator<Item = &str> {
 
 /// Parses a time to live, such as `30s`.
 pub fn decode_ttl(text: &str) -> Result<Ttl, String> {
-    let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let time = duration::parse(text)?;
     let seconds = u32::try_from(time.as_secs()).ok().filter(|_| time.subsec_nanos() == 0);
     seconds
         .and_then(Ttl::from_seconds)

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use quorate_base::types::Ttl;
+use quorate_base::types::{Ttl, duration};
 use quorate_client::Lock;
 
 use crate::commands::common::context::Context;
@@ -48,7 +48,7 @@ pub struct LockArgs {
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = text::decode_ttl)]
     ttl: Ttl,
     /// How long to wait for the lock; 0s tries once. The last attempt can take --timeout longer [default: no limit]
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = duration::parse)]
     wait: Option<Duration>,
     #[command(flatten)]
     keyspace: KeyspaceArgs,

@@ -14,6 +14,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use quorate_api::error::{Effect, Error};
+use quorate_base::types::duration::months_warning;
 use quorate_base::types::request::{Condition, Mutation, Requirement};
 use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_client::Kv;
@@ -92,7 +93,11 @@ pub async fn run(args: TxnArgs, context: &Context) -> Result<(), Failure> {
     let decode = |argument: &str| args.encoding.decode("argument", argument).map_err(|it| it.to_string());
     let script = Script::parse(&content, decode)
         .map_err(|reason| Failure::bad_input(format!("{name}: {reason}; nothing was changed")))?;
-    let Script { requirements, condition_lines, operations } = script;
+    let Script { requirements, condition_lines, operations, warning } = script;
+    if let Some(warning) = warning {
+        context.environment.notify(format!("warning: {name}: {warning}"));
+    }
+
     let kv = args.keyspace.kv(context)?;
     let added = operations.iter().filter(|operation| operation.adds());
     let added: Vec<String> = added.map(|operation| text::shown(operation.key())).collect();
@@ -192,6 +197,8 @@ pub struct Script {
     /// The line of each requirement, from 1.
     condition_lines: Vec<usize>,
     operations: Vec<Mutation>,
+    /// About the first time to live that may be a mistake.
+    warning: Option<String>,
 }
 
 enum Line {
@@ -224,6 +231,9 @@ impl Script {
                         return Err(at_line(format!("line {earlier} already changes the key {key}")));
                     }
                     script.operations.push(operation);
+                    if first.ends_with("-ttl") && script.warning.is_none() {
+                        script.warning = arguments.last().and_then(|time| months_warning(time)).map(at_line);
+                    }
                 }
             }
         }

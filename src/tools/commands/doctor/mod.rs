@@ -45,7 +45,7 @@ pub struct DoctorArgs {
 }
 
 fn decode_duration(text: &str) -> Result<Duration, String> {
-    let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let duration = quorate_base::types::duration::parse(text)?;
     let is_valid = (Duration::from_secs(1)..=Duration::from_secs(600)).contains(&duration);
     is_valid.then_some(duration).ok_or_else(|| "must be from 1s to 10m".to_owned())
 }

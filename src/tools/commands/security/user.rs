@@ -16,6 +16,7 @@ use quorate_base::types::access::{
     AccessChange, AccessName, AccessTable, AccessToken, AccessUser, Level, TokenHash, is_token, new_token,
 };
 use quorate_base::types::caller::EXTERNAL_PREFIX;
+use quorate_base::types::duration;
 use quorate_base::types::password::StoredPassword;
 use quorate_client::Admin;
 
@@ -83,7 +84,7 @@ pub struct CreateArgs {
     #[arg(long)]
     token: bool,
     /// Time until the token expires, such as 90d [default: never]
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, requires = "token")]
+    #[arg(long, value_name = "TIME", value_parser = duration::parse, requires = "token")]
     expires: Option<Duration>,
     /// Any name of the certificate that stands for this user, such as its common name; can be repeated. For one of a
     /// company's CA, write external:NAME, or external:DNS:NAME to match only a DNS name
@@ -234,7 +235,7 @@ pub struct TokenArgs {
     /// Name of the user
     name: AccessName,
     /// Time until the token expires, such as 90d [default: never]
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = duration::parse)]
     expires: Option<Duration>,
 }
 
