@@ -29,9 +29,25 @@ enum Kind {
 /// Moves keys and values behind `--` where clap would take them for options. `root` is the built clap
 /// command.
 pub fn separate_values(root: &Command, words: Vec<OsString>) -> Vec<OsString> {
-    let Some((command, at)) = command_of(root, &words) else {
-        return words;
+    read_line(root, &words).and_then(Line::finish).unwrap_or(words)
+}
+
+/// The warnings for keys and values that look like a misspelt option, and do not follow `--`.
+pub(super) fn warnings(root: &Command, words: &[OsString]) -> Vec<String> {
+    let Some(mut line) = read_line(root, words) else {
+        return Vec::new();
     };
+
+    // The command itself remarks on `--help`.
+    if line.help.is_some_and(|help| line.options[help] == "-h") && line.texts.len() < line.texts_max {
+        line.warnings
+            .push("-h is the value; if that is meant, put it after --; otherwise see --help".to_owned());
+    }
+    line.warnings
+}
+
+fn read_line<'a>(root: &'a Command, words: &[OsString]) -> Option<Line<'a>> {
+    let (command, at) = command_of(root, words)?;
     let texts = TEXTS.iter().find(|(name, _)| *name == command.get_name());
     let texts_max = texts.map_or(0, |(_, count)| *count);
     let mut line = Line {
@@ -41,9 +57,10 @@ pub fn separate_values(root: &Command, words: Vec<OsString>) -> Vec<OsString> {
         texts: Vec::new(),
         help: None,
         is_changed: false,
+        warnings: Vec::new(),
     };
     line.read(&words[at..]);
-    line.finish().unwrap_or(words)
+    Some(line)
 }
 
 /// Whether the arguments ask for JSON output. For arguments that clap has refused.
@@ -111,6 +128,15 @@ fn kind(command: &Command, word: &OsStr) -> Kind {
     }
 }
 
+/// The name in a word with the form of an option, such as `--from-file=a`. `None` for `-5`, `- item` or `-----BEGIN`.
+fn option_name(word: &str) -> Option<&str> {
+    let name = word.split('=').next()?;
+    let bare = name.strip_prefix("--").or(name.strip_prefix('-'))?;
+    let is_of_name = |letter: char| letter.is_ascii_alphanumeric() || "-_".contains(letter);
+    let is_name = bare.starts_with(|first: char| first.is_ascii_alphabetic()) && bare.chars().all(is_of_name);
+    is_name.then_some(name)
+}
+
 fn takes_value(option: &Arg) -> bool {
     option.get_action().takes_values()
 }
@@ -132,6 +158,7 @@ struct Line<'a> {
     /// Index in `options` of a `--help` directly after the key.
     help: Option<usize>,
     is_changed: bool,
+    warnings: Vec<String>,
 }
 
 impl Line<'_> {
@@ -151,6 +178,11 @@ impl Line<'_> {
                 }
                 Kind::Unknown if self.is_text(word) => {
                     follows_key = self.texts.is_empty();
+                    self.maybe_warn(
+                        word,
+                        if follows_key { "the key" } else { "the value" },
+                        "put it after --",
+                    );
                     self.texts.push(word.clone());
                     self.is_changed = true;
                 }
@@ -187,6 +219,11 @@ impl Line<'_> {
         match kind(self.command, option_value) {
             Kind::Text => self.options.extend([option, option_value.clone()]),
             Kind::Unknown => {
+                self.maybe_warn(
+                    option_value,
+                    &format!("the value of {}", option.display()),
+                    "join both with =",
+                );
                 option.push("=");
                 option.push(option_value);
                 self.options.push(option);
@@ -199,6 +236,16 @@ impl Line<'_> {
             }
         }
         remaining
+    }
+
+    fn maybe_warn(&mut self, word: &OsStr, reading: &str, remedy: &str) {
+        // Only the name: the rest can be long, or a secret.
+        if let Some(name) = word.to_str().and_then(option_name) {
+            self.warnings.push(format!(
+                "this command has no option {name}, so that argument is {reading}; if that is meant, {remedy}; \
+                 otherwise see --help"
+            ));
+        }
     }
 
     /// `None` if clap can parse the original arguments, or reports the best error for them.

@@ -118,6 +118,7 @@ pub fn parse(arguments: Vec<OsString>) -> Result<Cli, clap::Error> {
     let command = usage::with_flowing_help(Cli::command());
     let mut root = command.clone();
     root.build();
+    let misspelt_options = arguments::warnings(&root, &arguments);
     let arguments = arguments::separate_values(&root, arguments);
     usage::refuse_backup_keys(&root, &arguments)?;
     let matches = command.try_get_matches_from(&arguments);
@@ -129,7 +130,7 @@ pub fn parse(arguments: Vec<OsString>) -> Result<Cli, clap::Error> {
     cli.global.has_tls_name = is_typed("tls_name");
 
     let (selected, given) = warnings::selected(&root, &matches);
-    cli.warnings = warnings::of_values(selected, given);
+    cli.warnings = [misspelt_options, warnings::of_values(selected, given)].concat();
     Ok(cli)
 }
 

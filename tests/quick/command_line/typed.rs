@@ -46,3 +46,21 @@ async fn a_path_with_a_tilde_gets_a_warning() {
         assert!(result.err.contains("~/a is in the working directory"), "{line}: {}", result.err);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_key_or_value_that_looks_like_an_option_gets_a_warning_unless_it_is_marked() {
+    for (line, warning) in [
+        ("put config --from-file=new", "no option --from-file, so that argument is the value;"),
+        ("put config -h", "-h is the value;"),
+        ("put -f new", "no option -f, so that argument is the key;"),
+        ("delete --prefix --dry-run", "no option --dry-run, so that argument is the value of --prefix;"),
+    ] {
+        let result = run_line(&Cluster::new(), line).await;
+        assert!(result.code == 0 && result.err.contains(warning), "{line}: {}", result.err);
+    }
+
+    for line in ["put config -- --from-file=new", "put a -5", "put a -----BEGIN", "scan --prefix=--a"] {
+        let result = run_line(&Cluster::new(), line).await;
+        assert_eq!((result.code, result.err.as_str()), (0, ""), "{line}");
+    }
+}
