@@ -64,3 +64,14 @@ async fn a_key_or_value_that_looks_like_an_option_gets_a_warning_unless_it_is_ma
         assert_eq!((result.code, result.err.as_str()), (0, ""), "{line}");
     }
 }
+
+#[tokio::test]
+async fn an_export_to_the_name_of_another_format_names_the_way() {
+    let directory = tempfile::tempdir().unwrap();
+    for (name, way) in [("a.CSV", Some("@csv")), ("a.jsonl.gz", Some("| gzip > ")), ("a.gz.jsonl", None)] {
+        let result =
+            run_line(&Cluster::new(), &format!("export {}", directory.path().join(name).display())).await;
+        assert_eq!((result.code, result.err.contains("warning")), (0, way.is_some()), "{}", result.err);
+        assert!(way.is_none_or(|way| result.err.contains(way)), "{}", result.err);
+    }
+}

@@ -28,7 +28,7 @@ use crate::commands::common::render::counted;
 use crate::commands::common::{records, text};
 use crate::commands::copies::keyspace_map::KeyspaceMap;
 use crate::commands::copies::output::Output;
-use crate::commands::copies::record_mapper;
+use crate::commands::copies::{export_name, record_mapper};
 use crate::commands::data::keys::{EncodingArgs, RangeArgs};
 use crate::standby::reading;
 
@@ -39,7 +39,7 @@ const STANDARD_OUTPUT: [&str; 4] = ["-", "/dev/stdout", "/dev/fd/1", "/proc/self
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The file is JSON Lines in UTF-8, with one object on each line:
+Whatever its name, the file is JSON Lines in UTF-8, with one object on each line:
   {\"key\": TEXT, \"value\": TEXT}
 Binary data is base64 in key_base64 and value_base64 instead. `import` reads this format.
 
@@ -138,6 +138,12 @@ pub async fn run(mut args: ExportArgs, context: &Context) -> Result<(), Failure>
         }));
     }
     let mut target = Target::open(&args, &scope)?;
+    // The reader of a named pipe may convert the lines.
+    if target.output.as_ref().is_some_and(Output::is_resumable)
+        && let Some(warning) = export_name::warning(&args.file)
+    {
+        context.environment.notify(warning);
+    }
     match &target.last_key {
         Some(last) => range.start = range.start.max(after(last)),
         None if args.keyspaces => target.write(&scope.definitions(), context)?,

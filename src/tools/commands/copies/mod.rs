@@ -7,6 +7,7 @@ pub mod record_mapper;
 mod import_preview;
 pub mod import;
 pub mod output;
+mod export_name;
 pub mod export;
 mod gauges;
 pub mod backup_keys;
