@@ -18,6 +18,7 @@ pub mod dev;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use clap::builder::Resettable;
 use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use futures::FutureExt;
@@ -121,6 +122,9 @@ pub fn parse(arguments: Vec<OsString>) -> Result<Cli, clap::Error> {
     let misspelt_options = arguments::warnings(&root, &arguments);
     let arguments = arguments::separate_values(&root, arguments);
     usage::refuse_backup_keys(&root, &arguments)?;
+    let unused = unused_variables(&root, &arguments).iter();
+    let command =
+        unused.fold(command, |command, id| command.mut_arg(id, |option| option.env(Resettable::Reset)));
     let matches = command.try_get_matches_from(&arguments);
     let matches = matches.map_err(|error| usage::clarify(error, &root, &arguments))?;
     let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut root))?;
@@ -132,6 +136,18 @@ pub fn parse(arguments: Vec<OsString>) -> Result<Cli, clap::Error> {
     let (selected, given) = warnings::selected(&root, &matches);
     cli.warnings = [misspelt_options, warnings::of_values(selected, given)].concat();
     Ok(cli)
+}
+
+/// The common options whose variables the selected command does not read, so that an empty one does not stop it. All other
+/// commands refuse an empty one: a mistake in a script must not reach the default cluster.
+fn unused_variables(root: &clap::Command, words: &[OsString]) -> &'static [&'static str] {
+    let name = arguments::command_of(root, words).and_then(|(command, _)| command.get_bin_name());
+    match name.unwrap_or_default().split(' ').skip(1).collect::<Vec<_>>()[..] {
+        ["serve" | "chaos"] => &["endpoints"],
+        ["dev" | "cert" | "verify" | "completions" | "manual-pages" | "make-data-directory", ..]
+        | ["backup", "list" | "verify" | "new-key"] => &["endpoints", "tls_dir"],
+        _ => &[],
+    }
 }
 
 /// Runs the command. Boxed, so that the code of all commands is compiled once, with this library, and not again with

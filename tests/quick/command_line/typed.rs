@@ -75,3 +75,20 @@ async fn an_export_to_the_name_of_another_format_names_the_way() {
         assert!(way.is_none_or(|way| result.err.contains(way)), "{}", result.err);
     }
 }
+
+#[tokio::test]
+async fn empty_endpoints_stop_only_the_commands_that_use_them() {
+    let directory = tempfile::tempdir().unwrap();
+    for (line, code) in [
+        ("serve --check", 0),
+        ("cert node n1", 0),
+        ("backup new-key keys", 0),
+        ("get a", 3),
+        ("backup create backups", 3),
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
+        command.args(line.split(' ')).env("QUORATE_ENDPOINTS", "").current_dir(directory.path());
+        let output = command.output().await.unwrap();
+        assert_eq!(output.status.code(), Some(code), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+}
