@@ -7,6 +7,8 @@
 
 x-environment: &environment
   QUORATE_DATA_DIR: /data
+  # For a large `revert` in the container, whose root is read-only.
+  TMPDIR: /data
   QUORATE_INITIAL_CLUSTER: n1=n1:7401,n2=n2:7401,n3=n3:7401
   QUORATE_INITIAL_CLUSTER_TOKEN: ${QUORATE_TOKEN:-compose}
   QUORATE_LISTEN_CLIENT: 0.0.0.0:7400
@@ -116,6 +118,7 @@ services:
     command: backup run /backups --prove-dir /data --listen-metrics 0.0.0.0:7402 ${QUORATE_BACKUP_OPTIONS:---keep 7d}
     environment:
       QUORATE_ENDPOINTS: n1:7400,n2:7400,n3:7400
+      TMPDIR: /data
     ports: ["127.0.0.1:${QUORATE_BACKUP_PORT:-7432}:7402"]
     volumes: ["backups:/backups", "backup-keys:/keys", "proofs:/data"]
 

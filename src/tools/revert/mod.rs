@@ -7,6 +7,7 @@
 
 mod difference;
 mod mistake;
+mod disk_reserve;
 mod plan;
 mod compare;
 mod trace;
@@ -14,6 +15,7 @@ mod writer;
 
 pub use compare::{Comparison, LeftOut, compare, state_at};
 pub use difference::{Action, Counts, Omission, Planned, Rules};
+pub use disk_reserve::reserve_bytes;
 pub use mistake::{ImportedRecords, Mistake, Versions, digest};
 pub use plan::Plan;
 pub use trace::{changes, trace};

@@ -5,14 +5,17 @@ use std::io::{Read as _, Seek as _, Write as _};
 use std::path::PathBuf;
 use std::{io, mem};
 
+use indicatif::HumanBytes;
 use tempfile::SpooledTempFile;
 
 use quorate_base::codec::value;
+use quorate_base::env::files::{DiskFiles, Files as _};
 use quorate_base::types::request::KeyVersion;
 use quorate_base::types::{Key, Timestamp, Ttl, Value};
 
 use crate::backup::restorer::Replacement;
 use crate::revert::difference::{Counts, Planned};
+use crate::revert::disk_reserve::reserve_bytes;
 
 /// A smaller plan needs no file, for which a container may have no directory.
 const MEMORY_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -85,11 +88,56 @@ impl Plan {
         }
         let bytes = value::encode(FORMAT, &mem::take(&mut self.batch));
         self.lengths.push(bytes.len());
-        self.file.write_all(&bytes).map_err(|error| {
+        self.check_space(bytes.len()).and_then(|()| self.file.write_all(&bytes)).map_err(|error| {
             let directory = self.directory.display();
             io::Error::other(format!(
-                "write a temporary file in {directory}: {error}; set TMPDIR to a directory with free space"
+                "write a temporary file in {directory}: {error}; set TMPDIR to a directory with free space, or \
+                 revert fewer keys at once, with --prefix"
             ))
         })
+    }
+
+    /// Fails if the last batch, of this length, would take space from the reserve of the disk.
+    fn check_space(&self, length: usize) -> io::Result<()> {
+        // The first write to the disk has all batches so far.
+        let needed = if self.file.is_rolled() { length } else { self.lengths.iter().sum() };
+        if !self.file.is_rolled() && needed <= MEMORY_BYTES_MAX {
+            return Ok(());
+        }
+
+        let reserve = reserve_bytes(&self.directory)?;
+        if DiskFiles.free_bytes(&self.directory)? < reserve.saturating_add(needed as u64) {
+            return Err(io::Error::other(format!("{} must stay free there", HumanBytes(reserve))));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn a_large_plan_stops_above_the_reserve_of_the_node_in_its_directory() {
+        let directory = tempfile::tempdir().unwrap();
+        let fill = || {
+            let mut plan = Plan::new(directory.path().to_owned());
+            let value = Some(Value::from(vec![0; BATCH_BYTES]));
+            let record = KeyVersion { key: Key::from("a"), value, version: Timestamp(1), ttl: None };
+            (0..=MEMORY_BYTES_MAX / BATCH_BYTES).try_for_each(|_| {
+                let replacement = Replacement { record: record.clone(), expected: Timestamp::ZERO };
+                plan.add(Planned { replacement, needs_space: false })
+            })
+        };
+        fill().unwrap();
+
+        // A sparse file, which stands for a reserve of twice the free space.
+        fs::create_dir(directory.path().join("engine")).unwrap();
+        let reserve = fs::File::create(directory.path().join("engine/reserve")).unwrap();
+        reserve.set_len(DiskFiles.free_bytes(directory.path()).unwrap()).unwrap();
+        let error = fill().unwrap_err().to_string();
+        assert!(error.contains("must stay free there; set TMPDIR"), "{error}");
     }
 }

@@ -280,6 +280,7 @@ spec:
             - name: ZONE
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
+            - {name: TMPDIR, value: /data}
             - {name: QUORATE_TLS_DIR, value: /tls}
           ports:
             - {name: node, containerPort: 7401}

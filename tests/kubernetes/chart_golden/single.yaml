@@ -119,6 +119,7 @@ spec:
             - name: ZONE
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
+            - {name: TMPDIR, value: /data}
           ports:
             - {name: node, containerPort: 7401}
             - {name: http, containerPort: 7402}

@@ -72,6 +72,8 @@ spec:
             - name: ZONE
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
+            {{- /* For a large `revert` in `kubectl exec`: the root is read-only. */}}
+            - {name: TMPDIR, value: /data}
             {{- if $hasTls }}
             {{- /* As a variable, it also applies to commands in `kubectl exec`. */}}
             - {name: QUORATE_TLS_DIR, value: /tls}
