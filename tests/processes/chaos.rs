@@ -4,7 +4,7 @@
 
 use crate::support;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
@@ -44,6 +44,28 @@ async fn a_short_run_succeeds_and_leaves_only_its_report() {
     assert_eq!(left.count(), 1, "only the report is left in {:?}", dir.path());
 }
 
+#[tokio::test]
+async fn a_run_that_cannot_inject_a_fault_checks_the_responses_so_far() {
+    let _alone = support::machine::take_all_permits();
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().to_owned();
+    let flags = ["--duration=60s", "--seed=1", "--faults=slow-disk", "--no-moves", "--rate=100", "-ojson"];
+    let running = spawn_blocking(move || chaos(&path, &flags));
+
+    // A folder takes the name under which each file of faults is written.
+    support::until("a node runs", async || http_address(dir.path(), 3).is_some()).await;
+    for node in 1..=3 {
+        std::fs::create_dir(nodes_folder(dir.path()).unwrap().join(format!("n{node}.draft"))).unwrap();
+    }
+
+    let output = running.await.unwrap();
+    let output_text = output_text(&output);
+    assert_eq!(output.status.code(), Some(2), "{output_text}");
+    let result: serde_json::Value = serde_json::from_slice(&output.stdout).expect(&output_text);
+    assert!(result["reasons"][0].as_str().unwrap().starts_with("the run failed: "), "{output_text}");
+    assert!(result["requests"].as_u64().unwrap() > 0, "{output_text}");
+}
+
 #[test]
 fn invalid_flags_are_rejected_before_nodes_start() {
     let dir = tempfile::tempdir().unwrap();
@@ -69,11 +91,14 @@ fn chaos(dir: &Path, flags: &[&str]) -> Output {
     command.env("TMPDIR", dir).output().unwrap()
 }
 
-/// The HTTP address in the log of a node, once it runs. During a run, `dir` has one folder, for the nodes.
+/// During a run, `dir` has one folder, for the nodes.
+fn nodes_folder(dir: &Path) -> Option<PathBuf> {
+    std::fs::read_dir(dir).ok()?.flatten().map(|entry| entry.path()).find(|path| path.is_dir())
+}
+
+/// The HTTP address in the log of a node, once it runs.
 fn http_address(dir: &Path, node: usize) -> Option<String> {
-    let folder =
-        std::fs::read_dir(dir).ok()?.flatten().map(|entry| entry.path()).find(|path| path.is_dir())?;
-    let log = std::fs::read_to_string(folder.join(format!("n{node}.log"))).ok()?;
+    let log = std::fs::read_to_string(nodes_folder(dir)?.join(format!("n{node}.log"))).ok()?;
     Some(log.split_once(" http=")?.1.split_once('\n')?.0.split(' ').next()?.to_owned())
 }
 

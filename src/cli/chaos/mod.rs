@@ -11,7 +11,7 @@
 //! | consistent | `good` | 0 |
 //! | inconsistent | `bad` | 1 |
 //! | inconclusive | `says nothing` | 2 |
-//! | none: the run failed, or a second signal aborted it | | 2 |
+//! | none: the cluster did not start, or a second signal aborted it | | 2 |
 //! | none: invalid options | | 3 |
 //!
 //! An error in step 4, such as a full disk, decides the exit code only if the verdict is consistent.
@@ -69,7 +69,7 @@ partitions nodes, slows disks, changes clocks, and splits and moves shards. Then
 and checks that the responses are linearizable and that no acknowledged write is lost.
 
 Exit codes: 0 consistent, 1 inconsistent, 2 the run failed or was too short for a result, 3 invalid
-input. Ctrl-C ends the faults and then checks the responses so far.
+input. After Ctrl-C, or if a fault cannot be injected, the responses so far are still checked.
 
 Example:
   quorate chaos

@@ -7,7 +7,8 @@
 //! 5. `Run::finish` stops the clients, reads all keys and compares the replicas.
 //! 6. `Changer::restore_settings` gives a cluster of containers its own settings of placement again.
 //!
-//! An **error** means that the test could not be carried out, so there is no verdict. A **violation** means that the
+//! An **error** means that the test could not begin, so there is no verdict. If a fault cannot be injected or ended, the run
+//! ends early, and the findings so far still count. A **violation** means that the
 //! cluster misbehaved: a node ended unexpectedly or did not recover in time, replicas differ, or placement did not accept
 //! its settings afterward. The run continues after a violation, and its verdict is inconsistent.
 //!
@@ -41,7 +42,7 @@ use crate::chaos::{settled, watcher};
 use crate::mix;
 use crate::mix::layout::{Kind, Layout};
 use crate::mix::{Mix, Target, final_reads};
-use crate::observed::Moment;
+use crate::observed::{Answer, Moment};
 
 /// How long the cluster may take to become ready, at the start and after the last fault.
 const READY_WITHIN: Duration = Duration::from_secs(60);
@@ -92,7 +93,7 @@ pub type ProgressSender = watch::Sender<RunProgress>;
 /// Runs the plan until its end, or until `stop` becomes true. The cluster keeps running without faults.
 ///
 /// # Errors
-/// If the cluster did not start, or a fault could not be injected or ended. Then there is no result.
+/// If the cluster did not start. Then there is no result.
 pub fn run<'a>(
     nodes: &'a mut Nodes,
     channel: Arc<dyn Channel>,
@@ -150,7 +151,7 @@ async fn run_faults(
     let target = Target { started: Instant::now(), ..target };
     let mut run = Run::start(nodes, target, plan, progress, stop)?;
     let changer = Changer::new(sender(&run.target)?, run.target.clone(), split_keys(&plan.mix));
-    run.inject_all(changer).await?;
+    run.failure = run.inject_all(changer).await.err().map(|error| error.to_string());
     run.heal().await;
     run.finish().await
 }
@@ -250,6 +251,7 @@ struct Run<'a> {
     faults: Vec<InjectedFault>,
     changes: Vec<ExecutedChange>,
     violations: Vec<String>,
+    failure: Option<String>,
     healed: Moment,
     interrupted: bool,
     late: Duration,
@@ -281,6 +283,7 @@ impl<'a> Run<'a> {
             faults: Vec::new(),
             changes: Vec::new(),
             violations: Vec::new(),
+            failure: None,
             healed: Moment(0),
             interrupted: false,
             late: Duration::ZERO,
@@ -452,19 +455,21 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Ends all faults and waits until every replica is ready. Exceeding the time limit is a violation.
+    /// Ends all faults and waits until every replica is ready. Exceeding the time limit is a violation, unless the run has
+    /// failed: then a fault may remain.
     async fn heal(&mut self) {
         self.set_activity("ending all faults");
         self.nodes.heal_links();
         self.interrupted = self.is_stopped();
         self.healed = self.target.moment();
 
-        let deadline = Instant::now() + READY_WITHIN;
+        let deadline = Instant::now() + if self.failure.is_some() { HEALTHY_WITHIN } else { READY_WITHIN };
         loop {
             self.restart_ended_nodes();
             self.show_progress();
             match settled::ready(&self.target, &self.names).await {
                 Ok(()) => break,
+                Err(_) if Instant::now() > deadline && self.failure.is_some() => break,
                 Err(why) if Instant::now() > deadline => {
                     let limit = READY_WITHIN.as_secs();
                     self.violations.push(format!("{limit} s after the last fault: {why}"));
@@ -487,11 +492,16 @@ impl<'a> Run<'a> {
 
         set_activity(self.progress, "reading all keys");
         let final_reader = self.plan.mix.clients;
-        let finals =
+        let mut finals =
             final_reads(&self.target, &history, final_reader, READ_WITHIN).await.map_err(to_io_error)?;
 
-        set_activity(self.progress, "comparing the replicas");
-        self.violations.extend(settled::differences(&self.target, &self.names).await);
+        // After a failure, a fault may remain. It can keep keys unreadable, and replicas behind.
+        if self.failure.is_none() {
+            set_activity(self.progress, "comparing the replicas");
+            self.violations.extend(settled::differences(&self.target, &self.names).await);
+        } else if finals.iter().any(|read| !matches!(read.answer, Answer::Found(..))) {
+            finals.clear();
+        }
         for (node, exit_status) in self.nodes.ended() {
             let name = &self.names[node];
             self.violations.push(format!("{name} ended unexpectedly at the end ({exit_status})"));
@@ -510,6 +520,7 @@ impl<'a> Run<'a> {
             healed: self.healed,
             ended,
             violations: self.violations,
+            failure: self.failure,
             interrupted: self.interrupted,
             late: self.late,
             skipped_faults: self.skipped_faults,

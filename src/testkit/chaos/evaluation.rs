@@ -5,8 +5,8 @@
 //! 1. **Inconsistent** (`violated_guarantees`): the history is not linearizable, an acknowledged write is lost, the
 //!    driver recorded a violation, or a key could not be read at the end. So a crashed node or a cluster that does
 //!    not recover gets this verdict even if all responses were correct.
-//! 2. **Inconclusive** (`missing_evidence`): the checker could not decide, no fault was injected, too few writes were
-//!    acknowledged, or no read succeeded.
+//! 2. **Inconclusive** (`missing_evidence`): the run failed, the checker could not decide, no fault was injected, too few
+//!    writes were acknowledged, or no read succeeded.
 //! 3. **Consistent** otherwise.
 //!
 //! Periods without writes, failed splits and moves, skipped faults, late timers and an early stop are only reported.
@@ -77,6 +77,8 @@ pub struct Findings {
     /// Violations besides those that clients observed, each as a sentence: nodes that ended unexpectedly, and
     /// replicas that did not recover or differ.
     pub violations: Vec<String>,
+    /// Why the run ended early: a fault could not be injected or ended. The nodes are not to blame for that.
+    pub failure: Option<String>,
     /// Whether a user stopped the run early.
     pub interrupted: bool,
     /// The longest delay of a timer of the run itself. On an overloaded machine, nodes may consider each
@@ -196,6 +198,9 @@ fn violated_guarantees(findings: &Findings, linearizability: &Linearizability, l
 /// The reasons to call the run inconclusive, unless it violated a guarantee.
 fn missing_evidence(findings: &Findings, linearizability: &Linearizability, counts: &Counts) -> Vec<String> {
     let mut reasons = Vec::new();
+    if let Some(failure) = &findings.failure {
+        reasons.push(format!("the run failed: {failure}"));
+    }
     if let Linearizability::Undecided(why) = linearizability {
         reasons.push(format!("it is unknown whether the responses are linearizable: {why}"));
     }
@@ -274,6 +279,18 @@ mod tests {
         let mut unreadable = findings;
         unreadable.finals[0].answer = Answer::Unknown;
         assert_eq!(evaluate(&unreadable, Linearizability::Linearizable).outcome, RunOutcome::Inconsistent);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_run_is_inconclusive_unless_it_has_found_a_violation() {
+        let mut failed = findings(StoreFault::None, 1).await;
+        failed.failure = Some("docker has ended".to_owned());
+        let evaluation = evaluate(&failed, Linearizability::Linearizable);
+        assert_eq!(evaluation.outcome, RunOutcome::Inconclusive);
+        assert_eq!(evaluation.reasons, ["the run failed: docker has ended"]);
+
+        failed.violations.push("n2 ended unexpectedly".to_owned());
+        assert_eq!(evaluate(&failed, Linearizability::Linearizable).outcome, RunOutcome::Inconsistent);
     }
 
     #[tokio::test(start_paused = true)]

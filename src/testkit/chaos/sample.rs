@@ -38,6 +38,7 @@ pub async fn findings(store_fault: StoreFault, seed: u64) -> Findings {
         healed: ended,
         ended,
         violations: Vec::new(),
+        failure: None,
         interrupted: false,
         late: Duration::ZERO,
         skipped_faults: 0,
