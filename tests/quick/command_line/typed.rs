@@ -92,3 +92,14 @@ async fn empty_endpoints_stop_only_the_commands_that_use_them() {
         assert_eq!(output.status.code(), Some(code), "{line}: {}", String::from_utf8_lossy(&output.stderr));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn recover_names_both_nodes_that_a_word_can_mean() {
+    let cluster = Cluster::new();
+    cluster.state().names = ["n1", "n3", "last"].map(str::to_owned).to_vec();
+
+    let warned = run_line(&cluster, "recover --lost n3").await.err;
+    assert!(warned.contains("the ID n2; for the node with the ID n3, write its name last\n"), "{warned}");
+    let plain = run_line(&cluster, "recover --lost n1,n2,last").await.err;
+    assert!(!plain.contains("ambiguous"), "{plain}");
+}

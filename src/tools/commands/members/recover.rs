@@ -60,6 +60,9 @@ pub async fn run(args: RecoverArgs, context: &Context) -> Result<(), Failure> {
     let request = RecoveryRequest { lost: args.lost, plan: args.plan, accept_loss: args.accept_loss };
     let admin = context.admin()?;
     let mut endpoints = introduced_endpoints(&admin, context).await?;
+    for warning in endpoints.ambiguities(&request) {
+        context.environment.notify(warning);
+    }
 
     let (_, admin) = context.clients_of(endpoints.cluster(), context.endpoints())?;
     let running = running_nodes(&request, &mut endpoints, &admin, context)

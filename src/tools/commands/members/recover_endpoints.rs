@@ -109,6 +109,12 @@ impl EndpointAnswers {
         distinct.into_values().collect()
     }
 
+    /// The warnings for words in `--lost` that are the name of one node and the id of another.
+    pub(super) fn ambiguities(&self, request: &RecoveryRequest) -> Vec<String> {
+        let members: Vec<&Member> = self.members().filter(|member| !member.is_removed()).collect();
+        request.lost.iter().filter_map(|word| ambiguity(word, &members)).collect()
+    }
+
     fn has_answered(&self, member: &Member) -> bool {
         self.found_elsewhere.contains(&member.id)
             || self.running.iter().any(|node| node.member.id == member.id)
@@ -148,4 +154,14 @@ impl EndpointAnswers {
     fn members(&self) -> impl Iterator<Item = &Member> {
         self.running.iter().flat_map(|node| &node.members)
     }
+}
+
+fn ambiguity(word: &str, members: &[&Member]) -> Option<String> {
+    let named = members.iter().find(|member| member.name == word)?;
+    let with_id = members.iter().find(|member| member.id.to_string() == word && member.name != word)?;
+    Some(format!(
+        "warning: {word} is ambiguous; --lost takes it as the name of the node with the ID {}; for the node with the ID \
+         {word}, write its name {}",
+        named.id, with_id.name
+    ))
 }
