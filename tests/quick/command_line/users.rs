@@ -166,3 +166,18 @@ async fn a_damaged_token_in_the_environment_is_refused() {
     assert_eq!(output.status.code(), Some(3), "{message}");
     assert!(message.contains("QUORATE_ACCESS_TOKEN has no token"), "{message}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_new_user_with_the_limit_of_a_deleted_one_gets_a_warning() {
+    let cluster = Cluster::new();
+    let first = run_all(&cluster, &["user create shop --token"]).await;
+    assert!(!first.err.contains("limit"), "{}", first.err);
+    run_all(&cluster, &["user limit shop --operations-per-second 2"]).await;
+
+    for create in ["user create shop --token", "user set shop --create --certificate shop"] {
+        let created = run_all(&cluster, &["user delete shop", create]).await;
+        assert!(created.err.contains("this name, 2 operations per second"), "{create}: {}", created.err);
+    }
+    let changed = run_all(&cluster, &["user set shop --create --certificate shop"]).await;
+    assert!(!changed.err.contains("limit"), "{}", changed.err);
+}

@@ -3,12 +3,15 @@
 use clap::Args;
 use serde_json::json;
 
+use quorate_api::wire::request::OverviewQuery;
 use quorate_base::types::access::{AccessName, AccessTable, Level};
 use quorate_base::types::keyspace::KeyspaceName;
 use quorate_base::types::limits::Limited;
 use quorate_base::types::overview::Arrangement;
 use quorate_base::types::size::Bytes;
+use quorate_client::Admin;
 
+use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 
@@ -69,6 +72,23 @@ pub async fn user(args: UserArgs, context: &Context) -> Result<(), Failure> {
         context.environment.notify(note);
     }
     Ok(())
+}
+
+/// A limit belongs to a name, so a new user gets that of a deleted one. The user exists by now, so errors are ignored.
+pub(crate) async fn warn_of_earlier_limit(name: &AccessName, admin: &Admin, context: &Context) {
+    let Ok(overview) = admin.overview(OverviewQuery::default(), Some(NODE_DEADLINE)).await else {
+        return;
+    };
+
+    let setting = Limited::User(name.clone()).setting();
+    if let Some(limit) = overview.settings.iter().find(|known| known.name == setting) {
+        let remove = context.command(&format!("user limit {name} --operations-per-second 0"), &[]);
+        context.environment.notify(format!(
+            "warning: user {name} has the limit of an earlier user with this name, {} operations per second on each node; \
+             to remove it: {remove}",
+            limit.value
+        ));
+    }
 }
 
 /// Whether this can be the table as a caller below the level `admin` receives it, with only its own record.

@@ -108,7 +108,7 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     let password = password.map(|password| StoredPassword::of(&password, Randomness.bytes()));
     let created = args.token.then(|| NewToken::create(args.expires));
     let user = AccessUser {
-        name,
+        name: name.clone(),
         roles: args.role,
         tokens: created.iter().map(|created| created.stored).collect(),
         certificates: args.certificate.clone(),
@@ -117,6 +117,7 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     };
     let admin = context.admin()?;
     put(user, created, &admin, context).await?;
+    limit::warn_of_earlier_limit(&name, &admin, context).await;
     warn_of_certified(&args.certificate, &admin, context).await;
     Ok(())
 }
@@ -207,7 +208,7 @@ pub struct SetArgs {
 async fn set(args: SetArgs, context: &Context) -> Result<(), Failure> {
     let admin = context.admin()?;
     let mut user = match args.create {
-        true => find_or_new(args.name, &admin).await?,
+        true => find_or_new(args.name.clone(), &admin).await?,
         false => find(&args.name, &admin).await?,
     };
     if !args.role.is_empty() {
@@ -217,7 +218,11 @@ async fn set(args: SetArgs, context: &Context) -> Result<(), Failure> {
         user.certificates = args.certificate;
     }
     let certificates = user.certificates.clone();
+    let is_new = user.change == 0;
     put(user, None, &admin, context).await?;
+    if is_new {
+        limit::warn_of_earlier_limit(&args.name, &admin, context).await;
+    }
     warn_of_certified(&certificates, &admin, context).await;
     Ok(())
 }
