@@ -93,6 +93,22 @@ pub fn command_of<'a>(root: &'a Command, words: &[OsString]) -> Option<(&'a Comm
     Some((command, at.min(words.len())))
 }
 
+/// The arguments that are no options, such as `member list`. For a command that does not exist.
+pub(super) fn plain_words(root: &Command, words: &[OsString]) -> String {
+    let mut plain = Vec::new();
+    let mut rest = words.iter().skip(1);
+    while let Some(word) = rest.next() {
+        match kind(root, word) {
+            Kind::Text => plain.push(word.to_string_lossy()),
+            Kind::NeedsValue => {
+                rest.next();
+            }
+            Kind::Option | Kind::Unknown | Kind::End => {}
+        }
+    }
+    plain.join(" ")
+}
+
 fn kind(command: &Command, word: &OsStr) -> Kind {
     let Some(word) = word.to_str() else {
         return Kind::Text;

@@ -5,8 +5,10 @@
 //! unknown, and for `backup create` 6 partial.
 
 pub mod arguments;
+mod guesses;
 pub mod usage;
 mod warnings;
+mod wildcard;
 pub mod host_names;
 mod manual_pages;
 pub mod decoders;
@@ -32,6 +34,9 @@ use quorate_tools::commands::common::environment::Environment;
 use quorate_tools::commands::common::failure::{EXIT_BAD_INPUT, Failure};
 use quorate_tools::commands::common::global::Global;
 use quorate_tools::commands::security::cert;
+
+use self::guesses::Guess;
+use self::wildcard::Wildcard;
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -70,6 +75,8 @@ pub struct Cli {
     /// For arguments that may be mistakes.
     #[arg(skip)]
     warnings: Vec<String>,
+    #[arg(skip)]
+    wildcard: Option<Wildcard>,
 }
 
 /// Every command.
@@ -135,6 +142,7 @@ pub fn parse(arguments: Vec<OsString>) -> Result<Cli, clap::Error> {
 
     let (selected, given) = warnings::selected(&root, &matches);
     cli.warnings = [misspelt_options, warnings::of_values(selected, given)].concat();
+    cli.wildcard = Wildcard::find(selected, given);
     Ok(cli)
 }
 
@@ -161,6 +169,9 @@ async fn run_command(cli: Cli, environment: Environment) -> Result<(), Failure> 
     for warning in cli.warnings {
         context.environment.notify(format!("warning: {warning}"));
     }
+    if let Some(wildcard) = cli.wildcard {
+        wildcard.maybe_warn(&context).await;
+    }
 
     let result = match (&context.global.traces, cli.command) {
         // A node has the same option for itself.
@@ -171,10 +182,19 @@ async fn run_command(cli: Cli, environment: Environment) -> Result<(), Failure> 
     let flushed = context.environment.flush();
     let failure = match result.and(flushed) {
         Ok(()) => return Ok(()),
-        Err(failure) => failure,
+        Err(failure) => with_tip(failure),
     };
     context.print_failure(&failure);
     Err(failure)
+}
+
+fn with_tip(mut failure: Failure) -> Failure {
+    if let Some(message) = &mut failure.message
+        && let Some(tip) = guesses::tip(Guess::Failure(message))
+    {
+        message.push_str(&format!("; {tip}"));
+    }
+    failure
 }
 
 async fn traced(command: Command, collector: &str, context: &Context) -> Result<(), Failure> {

@@ -8,7 +8,8 @@ use clap::{Arg, Command, Error};
 
 use quorate_tools::backup::keys::KEY_PREFIX;
 
-use crate::cli::arguments;
+use crate::cli::guesses::Guess;
+use crate::cli::{arguments, guesses};
 
 /// Lets clap break the lines of all help texts at the width of the terminal. In the source they have line breaks.
 pub fn with_flowing_help(mut command: Command) -> Command {
@@ -66,27 +67,10 @@ pub fn refuse_backup_keys(root: &Command, words: &[OsString]) -> Result<(), Erro
     }
 }
 
-/// Names the commands that other stores call `set` and `list`, and leaves options of the environment out of the usage.
+/// Adds the tip for a guessed command or option, and leaves options of the environment out of the usage.
 pub fn clarify(mut error: Error, root: &Command, words: &[OsString]) -> Error {
-    let typed = match error.get(ContextKind::InvalidSubcommand) {
-        Some(ContextValue::String(word)) => word.as_str(),
-        _ => "",
-    };
-    let is_first = !words.iter().any(|word| root.find_subcommand(word).is_some());
-    let meant = match typed {
-        "set" if is_first => Some("put"),
-        "undo" | "rollback" if is_first => Some("revert"),
-        "list" | "ls" if is_first => Some("scan"),
-        _ => None,
-    };
-    if let Some(meant) = meant {
-        error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(vec![meant.to_owned()]));
-    }
-    if is_meant_as_prefix(&error, root, words) {
-        let tip = "to list the keys with a prefix, use 'quorate scan --prefix PREFIX'";
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
-    }
-    if let Some(tip) = tip_for_backups(&error, root, words) {
+    if let Some(tip) = tip(&error, root, words) {
+        // The tips of clap name what only looks similar.
         error.remove(ContextKind::SuggestedSubcommand);
         error.remove(ContextKind::SuggestedArg);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
@@ -100,32 +84,24 @@ pub fn clarify(mut error: Error, root: &Command, words: &[OsString]) -> Error {
     error
 }
 
-/// Replaces the tips for `backup restore`, and for `--at` instead of `--to`, which name what only looks similar.
-fn tip_for_backups(error: &Error, root: &Command, words: &[OsString]) -> Option<&'static str> {
-    let is_refused =
-        |kind, word: &str| matches!(error.get(kind), Some(ContextValue::String(it)) if it == word);
-    if is_refused(ContextKind::InvalidSubcommand, "restore") && words.iter().any(|word| word == "backup") {
-        return Some("to restore a backup, use 'quorate restore PLACE'");
+fn tip(error: &Error, root: &Command, words: &[OsString]) -> Option<&'static str> {
+    if error.kind() == ErrorKind::InvalidSubcommand {
+        return guesses::tip(Guess::Command(&arguments::plain_words(root, words).to_lowercase()));
     }
-    let name = arguments::command_of(root, words)?.0.get_bin_name()?;
-    let reads_backup = [" restore", " revert", " backup verify"].iter().any(|end| name.ends_with(end));
-    (reads_backup && is_refused(ContextKind::InvalidArg, "--at"))
-        .then_some("to choose a moment, use '--to TIME'")
-}
 
-/// Whether the refused arguments are `get --prefix a/`, as in etcdctl, or `scan a/`.
-fn is_meant_as_prefix(error: &Error, root: &Command, words: &[OsString]) -> bool {
-    let (Some(ContextValue::String(refused)), Some((command, at))) =
-        (error.get(ContextKind::InvalidArg), arguments::command_of(root, words))
-    else {
-        return false;
+    let Some(ContextValue::String(refused)) = error.get(ContextKind::InvalidArg) else {
+        return None;
     };
-    error.kind() == ErrorKind::UnknownArgument
-        && match command.get_name() {
-            "get" => words[at..].iter().any(|word| word == "--prefix"),
-            "scan" => !refused.starts_with('-'),
-            _ => false,
+    let name = arguments::command_of(root, words).and_then(|(command, _)| command.get_bin_name());
+    let name = name.and_then(|name| name.strip_prefix("quorate ")).unwrap_or_default();
+    match error.kind() {
+        ErrorKind::UnknownArgument if !refused.starts_with('-') => guesses::tip(Guess::Word(name)),
+        // An option without its value is named as `--prefix <KEY>`.
+        ErrorKind::UnknownArgument | ErrorKind::InvalidValue => {
+            guesses::tip(Guess::Refused(name, refused.split(' ').next()?))
         }
+        _ => None,
+    }
 }
 
 #[cfg(test)]
@@ -154,38 +130,42 @@ mod tests {
         assert_eq!(parse("put backup").err(), None);
     }
 
-    #[test]
-    fn commands_of_other_stores_get_a_hint() {
-        for (typed, hint) in [("set a b", Some("'put'")), ("ls", Some("'scan'")), ("rule ls", None)] {
-            let words: Vec<OsString> = format!("quorate {typed}").split(' ').map(OsString::from).collect();
-            let error = crate::cli::parse(words).unwrap_err().to_string();
-            let has = |word: &str| error.contains(word);
-            assert_eq!(has("'put'") || has("'scan'"), hint.is_some_and(has), "{typed}: {error}");
-            assert_eq!(hint.is_some_and(has), hint.is_some(), "{typed}: {error}");
-        }
+    fn refusal(typed: &str) -> String {
+        let words: Vec<OsString> = format!("quorate {typed}").split(' ').map(OsString::from).collect();
+        crate::cli::parse(words).unwrap_err().to_string()
     }
 
     #[test]
-    fn mistakes_around_restore_get_only_the_right_tip() {
+    fn a_guessed_command_or_option_gets_only_the_right_tip() {
         for (typed, tip) in [
+            ("set status up", "'quorate put "),
+            ("DEL a", "'quorate delete KEY'"),
+            ("--endpoints a:1 rm a", "'quorate delete KEY'"),
+            ("keys *", "'quorate scan --keys-only"),
+            ("ls", "'quorate scan --prefix"),
+            ("get --prefix a/", "'quorate scan --prefix"),
+            ("get a/ --prefix", "'quorate scan --prefix"),
+            ("scan a/", "'quorate scan --prefix"),
+            ("incr a", "'quorate add "),
+            ("expire a 5", "--ttl"),
+            ("count", "'quorate scan --count"),
+            ("member list", "'quorate node list'"),
+            ("snapshot save a.db", "'quorate backup create"),
+            ("snapshot restore a.db", "'quorate restore PLACE'"),
             ("backup restore b", "'quorate restore PLACE'"),
             ("restore b --at 5m", "'--to TIME'"),
             ("backup verify b --at=5m", "'--to TIME'"),
+            ("delete user/ --prefix", "'quorate delete --prefix PREFIX'"),
+            ("get a -w json", "'-o json'"),
+            ("-w json status", "'-o json'"),
+            ("node list --write-out=json", "'-o json'"),
         ] {
-            let words: Vec<OsString> = format!("quorate {typed}").split(' ').map(OsString::from).collect();
-            let error = crate::cli::parse(words).unwrap_err().to_string();
+            let error = refusal(typed);
             assert!(error.contains(tip) && error.matches("tip:").count() == 1, "{typed}: {error}");
         }
-    }
 
-    #[test]
-    fn attempts_to_read_a_prefix_name_the_command() {
-        for (typed, has_hint) in
-            [("get --prefix a/", true), ("get a/ --prefix", true), ("scan a/", true), ("get a b", false)]
-        {
-            let words: Vec<OsString> = format!("quorate {typed}").split(' ').map(OsString::from).collect();
-            let error = crate::cli::parse(words).unwrap_err().to_string();
-            assert_eq!(error.contains("quorate scan --prefix"), has_hint, "{typed}: {error}");
+        for typed in ["rule ls", "get a b", "counter"] {
+            assert!(!refusal(typed).contains("use 'quorate"), "{typed}");
         }
     }
 }

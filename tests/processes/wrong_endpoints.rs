@@ -28,6 +28,21 @@ async fn the_http_port_refers_clients_and_joining_nodes_to_their_own_ports() {
     assert!(error.contains("port for HTTP; use the one for other nodes, 7401"), "{error}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_etcd_port_refers_commands_to_their_own_port() {
+    let make = |options| {
+        let mut processes = Processes::new(options).unwrap();
+        processes.set_arguments(0, &["--listen-etcd", &processes.etcd_address(0)]);
+        processes
+    };
+    let rig = Rig::start_with(1, &[], make).await;
+
+    for command in ["get key", "put key value --timeout 2s", "status"] {
+        let (_, error) = try_run(&rig.processes.etcd_address(0), command).await.unwrap_err();
+        assert!(error.contains("port for etcd clients or for other nodes"), "{command}: {error}");
+    }
+}
+
 async fn cluster_at(endpoints: &str, options: &str) -> String {
     let status: Json =
         serde_json::from_str(&run(endpoints, &format!("status -o json{options}")).await).unwrap();

@@ -439,7 +439,7 @@ fn is_timeout(status: &Status) -> bool {
 /// The message of a status with its innermost cause, because "http2 error" alone does not name the problem.
 fn message_of(status: &Status) -> String {
     let causes = std::iter::successors(status.source(), |cause| StdError::source(*cause));
-    let message = status.message();
+    let message = if status.message().is_empty() { status.code().description() } else { status.message() };
     match causes.last().map(ToString::to_string) {
         Some(cause) if !message.ends_with(&cause) => format!("{message}: {cause}"),
         _ => message.to_owned(),

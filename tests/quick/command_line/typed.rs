@@ -103,3 +103,30 @@ async fn recover_names_both_nodes_that_a_word_can_mean() {
     let plain = run_line(&cluster, "recover --lost n1,n2,last").await.err;
     assert!(!plain.contains("ambiguous"), "{plain}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_star_gets_a_warning_if_it_matches_nothing() {
+    let cluster = Cluster::new();
+    cluster.store("user/alice", "1");
+    cluster.store("dns/*.example", "1");
+
+    for (line, way) in [
+        ("scan --prefix user/*", "begin with user/, leave it out"),
+        ("delete --prefix user/*", "use delete --prefix user/"),
+        ("get user/*", "use scan --prefix user/"),
+    ] {
+        let result = run_line(&cluster, line).await;
+        assert!(result.err.contains("is no wildcard") && result.err.contains(way), "{line}: {}", result.err);
+    }
+    assert_eq!(values(&cluster).len(), 2);
+    assert_eq!(run_line(&cluster, "scan --prefix dns/*").await.err, "");
+}
+
+#[tokio::test]
+async fn an_import_of_a_backup_names_restore() {
+    let directory = tempfile::tempdir().unwrap();
+    for place in [directory.path().to_str().unwrap(), "s3://backups/quorate"] {
+        let result = run_command(&Cluster::new(), &["import", place]).await;
+        assert!(result.code == 3 && result.err.contains("quorate restore"), "{}", result.err);
+    }
+}

@@ -227,6 +227,13 @@ async fn open(
         return Ok((context.environment.take_stdin()?, None));
     }
     let name = args.file.clone();
+    if is_backup(&name) {
+        return Err(Failure::bad_input(format!(
+            "{name} is no file of records; nothing was changed; to restore a backup, use `quorate restore PLACE`, with \
+             the place that `backup create` got"
+        )));
+    }
+
     let refused = |error: io::Error| Failure::bad_input(format!("{name}: {error}"));
     let file = File::open(&args.file).map_err(refused)?;
     let is_file = file.metadata().map_err(refused)?.is_file();
@@ -262,6 +269,11 @@ async fn open(
         mapped.map_err(|failure| failure.with_context(location))?;
     }
     Ok((Box::new(file), Some(found.bytes)))
+}
+
+/// Whether the name is that of a folder or a bucket.
+fn is_backup(name: &str) -> bool {
+    Path::new(name).is_dir() || name.starts_with("s3://")
 }
 
 /// Maps lines to records with their stored keys, until the end or the first error.
