@@ -13,7 +13,8 @@ import (
 
 func main() {
 	task, key := os.Args[1], os.Args[2]
-	config := quorate.Config{Endpoints: os.Args[3:4], TLSDir: os.Args[4], TokenFile: os.Args[5], Timeout: 150 * time.Second}
+	timeout, ttl := must(time.ParseDuration(os.Args[6]+"s")), must(time.ParseDuration(os.Args[7]+"s"))
+	config := quorate.Config{Endpoints: os.Args[3:4], TLSDir: os.Args[4], TokenFile: os.Args[5], Timeout: timeout}
 	db := must(quorate.New(config))
 	ctx := context.Background()
 
@@ -25,7 +26,7 @@ func main() {
 			fmt.Println("done")
 		}
 	case "lock":
-		if err := db.WithLock(ctx, key, hold, quorate.TTL(30*time.Second)); err != nil {
+		if err := db.WithLock(ctx, key, hold, quorate.TTL(ttl)); err != nil {
 			log.Fatal(err)
 		}
 	case "mirror":

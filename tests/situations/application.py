@@ -6,12 +6,13 @@ import time
 
 import quorate
 
-TIMEOUT = 150
 PAUSE = 0.5
 
 
-def run_blocking(task: str, key: str, endpoints: str, tls_dir: str, token_file: str) -> None:
-    with quorate.connect(endpoints, timeout=TIMEOUT, tls_dir=tls_dir, token_file=token_file) as db:
+def run_blocking(
+    task: str, key: str, endpoints: str, tls_dir: str, token_file: str, timeout: int, ttl: int
+) -> None:
+    with quorate.connect(endpoints, timeout=timeout, tls_dir=tls_dir, token_file=token_file) as db:
         if task == "requests":
             while True:
                 db.put(key, "value")
@@ -19,7 +20,7 @@ def run_blocking(task: str, key: str, endpoints: str, tls_dir: str, token_file: 
                 print("done")
                 time.sleep(PAUSE)
         elif task == "lock":
-            with db.lock(key, ttl=30) as lock:
+            with db.lock(key, ttl=ttl) as lock:
                 print("held")
                 while lock.held:
                     time.sleep(PAUSE)
@@ -29,8 +30,10 @@ def run_blocking(task: str, key: str, endpoints: str, tls_dir: str, token_file: 
                     print_event(event)
 
 
-async def run_asyncio(task: str, key: str, endpoints: str, tls_dir: str, token_file: str) -> None:
-    async with quorate.aio.connect(endpoints, timeout=TIMEOUT, tls_dir=tls_dir, token_file=token_file) as db:
+async def run_asyncio(
+    task: str, key: str, endpoints: str, tls_dir: str, token_file: str, timeout: int, ttl: int
+) -> None:
+    async with quorate.aio.connect(endpoints, timeout=timeout, tls_dir=tls_dir, token_file=token_file) as db:
         if task == "requests":
             while True:
                 # Concurrent requests use the stream.
@@ -38,7 +41,7 @@ async def run_asyncio(task: str, key: str, endpoints: str, tls_dir: str, token_f
                 print("done")
                 await asyncio.sleep(PAUSE)
         elif task == "lock":
-            async with db.lock(key, ttl=30):
+            async with db.lock(key, ttl=ttl):
                 print("held")
                 await asyncio.Event().wait()
         else:
@@ -53,7 +56,8 @@ def print_event(event: quorate.Event) -> None:
 
 
 if __name__ == "__main__":
-    if sys.argv[1] == "asyncio":
-        asyncio.run(run_asyncio(*sys.argv[2:]))
+    client, task, key, endpoints, tls_dir, token_file, timeout, ttl = sys.argv[1:]
+    if client == "asyncio":
+        asyncio.run(run_asyncio(task, key, endpoints, tls_dir, token_file, int(timeout), int(ttl)))
     else:
-        run_blocking(*sys.argv[2:])
+        run_blocking(task, key, endpoints, tls_dir, token_file, int(timeout), int(ttl))

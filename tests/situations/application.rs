@@ -9,22 +9,24 @@ use quorate_client::types::{Key, KeyRange, Ttl};
 use quorate_client::{Kv, Options, StreamExt, WatchOptions};
 use tokio::time::sleep;
 
-const TIMEOUT: Duration = Duration::from_secs(150);
 const PAUSE: Duration = Duration::from_millis(500);
 
 #[tokio::main]
 async fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [task, key, endpoints, tls_dir, token_file] = arguments.as_slice() else {
+    let [task, key, endpoints, tls_dir, token_file, timeout_s, ttl_s] = arguments.as_slice() else {
         println!("`tests/all situations` runs this program");
         return Ok(());
     };
-    let options = Options::default().timeout(TIMEOUT).tls_dir(tls_dir).token_file(token_file);
+    let timeout = Duration::from_secs(timeout_s.parse().expect("programs.py gives a number"));
+    let ttl_s = ttl_s.parse().expect("programs.py gives a number");
+    let ttl = Ttl::from_seconds(ttl_s).expect("the time is greater than zero");
+    let options = Options::default().timeout(timeout).tls_dir(tls_dir).token_file(token_file);
     let kv = Kv::connect_with(endpoints, options)?;
 
     match task.as_str() {
         "requests" => send_requests(&kv, key.clone().into()).await,
-        "lock" => hold_lock(&kv, key.clone().into()).await,
+        "lock" => hold_lock(&kv, key.clone().into(), ttl).await,
         "mirror" => mirror(&kv, key).await,
         "changes" => print_changes(&kv, key, WatchStart::Now).await,
         other => panic!("{other} is no task"),
@@ -40,8 +42,7 @@ async fn send_requests(kv: &Kv, key: Key) -> Result<()> {
     }
 }
 
-async fn hold_lock(kv: &Kv, key: Key) -> Result<()> {
-    let ttl = Ttl::from_seconds(30).expect("the time is greater than zero");
+async fn hold_lock(kv: &Kv, key: Key, ttl: Ttl) -> Result<()> {
     let mut lock = kv.lock(key, ttl, None).await?.expect("the wait has no limit");
     println!("held");
 

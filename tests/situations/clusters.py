@@ -5,6 +5,7 @@ import json
 import os
 import random
 import shutil
+import signal
 import subprocess
 import time
 from collections.abc import Callable
@@ -15,6 +16,8 @@ from pathlib import Path
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 AS_ROOT = "--tls-dir certs/node"
+ZONES = ("a", "b", "c")
+SMALL = "--cache-bytes 16MiB --log-segment-bytes 8MiB"
 
 
 class Site:
@@ -80,8 +83,9 @@ class Site:
 
 
 class Node:
-    def __init__(self, site: Site) -> None:
+    def __init__(self, site: Site, zone: str = "") -> None:
         self._site = site
+        self.zone = zone
         number = next(site.node_numbers)
         self.name = f"n{number}"
         self.address = f"{site.host}:{17400 + number}"
@@ -95,6 +99,8 @@ class Node:
             f"--listen-client {self.address} --listen-node {self.node_address} "
             f"--listen-http {self._http_address} --stop-on-stdin-close"
         )
+        if self.zone:
+            words += f" --labels zone={self.zone} {SMALL}"
         self._process = self._site.spawn(self.name, self._site.command(words))
 
     def wait_until_ready(self) -> None:
@@ -104,6 +110,9 @@ class Node:
     def stop(self) -> None:
         self._process.terminate()
         self._process.wait(self._site.patience)
+
+    def freeze(self) -> None:
+        self._process.send_signal(signal.SIGSTOP)
 
     def kill(self) -> None:
         self._process.kill()
@@ -122,9 +131,10 @@ class ClusterState:
 
 
 class Cluster:
-    def __init__(self, site: Site, size: int) -> None:
+    def __init__(self, site: Site, size: int, has_zones: bool = False) -> None:
         self._site = site
-        self.nodes = [Node(site) for _ in range(size)]
+        self._zones = itertools.cycle(ZONES if has_zones else [""])
+        self.nodes = [Node(site, next(self._zones)) for _ in range(size)]
         self._cluster_token = self.nodes[0].name
         members = ",".join(f"{node.name}={node.node_address}" for node in self.nodes)
         self._start(self.nodes, f"--initial-cluster {members}")
@@ -141,7 +151,7 @@ class Cluster:
         return ClusterState({entry["key"]: int(entry["version"]) for entry in entries}, last_change)
 
     def grow(self, count: int) -> None:
-        added = [Node(self._site) for _ in range(count)]
+        added = [Node(self._site, next(self._zones)) for _ in range(count)]
         self._start(added, f"--join {self.nodes[0].node_address}")
         self.nodes += added
 
@@ -149,6 +159,13 @@ class Cluster:
         self.nodes = [node for node in self.nodes if node not in leaving]
         with ThreadPoolExecutor() as pool:
             list(pool.map(self.run, [f"node decommission {node.name}" for node in leaving]))
+
+    def freeze(self, zone: str) -> None:
+        """Later commands use only the other nodes."""
+        for node in self.nodes:
+            if node.zone == zone:
+                node.freeze()
+        self.nodes = [node for node in self.nodes if node.zone != zone]
 
     def kill(self) -> None:
         for node in self.nodes:

@@ -1,12 +1,13 @@
 """The long-running programs, and the checks of what they do.
 
-Each library has an application with the arguments TASK KEY ENDPOINTS TLS_DIR TOKEN_FILE. A process has only
-one task, so that no other request helps its client. It exits with a failure after an error of the library.
+Each library has an application with the arguments TASK KEY ENDPOINTS TLS_DIR TOKEN_FILE TIMEOUT_S TTL_S.
+A process has only one task, so that no other request helps its client. It exits with a failure after an error
+of the library.
 
   requests   puts and gets KEY twice a second, and prints `done` each time
   mirror     watches the prefix KEY with its current keys; prints `put KEY`, `delete KEY`, `resolved`, `reset`
   changes    does the same from now on
-  lock       holds the lock KEY with a time to live of 30 s, and prints `held`
+  lock       holds the lock KEY with the time to live TTL_S, and prints `held`
 """
 
 import json
@@ -16,6 +17,7 @@ import subprocess
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
 from typing import Any
@@ -23,6 +25,15 @@ from typing import Any
 from clusters import CHECKOUT, Cluster, ClusterState, Site
 
 CLIENTS = ["rust", "python", "asyncio", "go", "command"]
+
+
+@dataclass(frozen=True)
+class Settings:
+    """What a program gets at its start."""
+
+    endpoints: str
+    timeout_s: int
+    lock_ttl_s: int
 
 
 class Outcome(Enum):
@@ -37,8 +48,7 @@ class Outcome(Enum):
 
 
 class Program(ABC):
-    def __init__(self, site: Site, client: str, task: str, command: Callable[[str], list[str]]) -> None:
-        """`command` takes the endpoints."""
+    def __init__(self, site: Site, client: str, task: str, command: Callable[[Settings], list[str]]) -> None:
         self.task = task
         self._site = site
         self._client = client
@@ -49,12 +59,12 @@ class Program(ABC):
     def __repr__(self) -> str:
         return f"{self._client}-{self.task}"
 
-    def start(self, cluster: Cluster, endpoints: str) -> None:
+    def start(self, cluster: Cluster, settings: Settings) -> None:
         if self._process is not None:
             self._process.kill()
             self._process.wait()
         self._prepare(cluster)
-        self._process = self._site.spawn(str(self), self._command(endpoints))
+        self._process = self._site.spawn(str(self), self._command(settings))
 
     @property
     def has_ended(self) -> bool:
@@ -171,8 +181,8 @@ class Standby(Program):
     """Each start has a new target."""
 
     def __init__(self, site: Site) -> None:
-        def command(endpoints: str) -> list[str]:
-            source = f"--source {endpoints} --source-tls-dir certs --source-access-token-file token"
+        def command(settings: Settings) -> list[str]:
+            source = f"--source {settings.endpoints} --source-tls-dir certs --source-access-token-file token"
             return site.command(f"standby run --users {source} {self.target.flags}")
 
         super().__init__(site, "command", "standby", command)
@@ -202,14 +212,14 @@ def programs_of(site: Site, clients: list[str], rust_application: str) -> list[P
 
 
 def _commands(site: Site) -> list[Program]:
-    def command(words: str, endpoints: str) -> list[str]:
+    def command(words: str, settings: Settings) -> list[str]:
         return [
-            *site.command(f"--endpoints {endpoints} --tls-dir certs --access-token-file token"),
-            *shlex.split(words),
+            *site.command(f"--endpoints {settings.endpoints} --tls-dir certs --access-token-file token"),
+            *shlex.split(words.format(ttl=settings.lock_ttl_s)),
         ]
 
     watch = "watch --prefix watched/ --progress 60s"
-    lock = "lock lock/command --ttl 30s -- sh -c 'echo held; exec sleep 3600'"
+    lock = "lock lock/command --ttl {ttl}s -- sh -c 'echo held; exec sleep 3600'"
     return [
         # Its output has no line for a reset, so it must end like a watch without the current keys.
         Watch(site, "command-with-current", "changes", partial(command, f"{watch} --current")),
@@ -222,8 +232,9 @@ def _commands(site: Site) -> list[Program]:
 
 
 def _applications(site: Site, client: str, application: list[str]) -> list[Program]:
-    def command(task: str, endpoints: str) -> list[str]:
-        return [*application, task, _key_of(client, task), endpoints, "certs", "token"]
+    def command(task: str, settings: Settings) -> list[str]:
+        times = [str(settings.timeout_s), str(settings.lock_ttl_s)]
+        return [*application, task, _key_of(client, task), settings.endpoints, "certs", "token", *times]
 
     return [
         *(Writer(site, client, task, partial(command, task)) for task in ("requests", "lock")),
