@@ -192,3 +192,13 @@ def test_idle_client_does_not_move_to_another_cluster():
     script.down = ""
     get(script)
     assert script.addresses == "a"
+
+
+def test_idle_round_does_not_search_after_a_request_has_found_a_node():
+    script = Script(found(), nodes=FIFTEEN)
+    script.paused = "a"
+    steps = script.keys.sender.learn_while_idle()
+    status = next(steps)
+    get(script)
+    with pytest.raises(StopIteration):
+        steps.send(script.perform(status))

@@ -191,7 +191,7 @@ class Sender:
             if is_usable and self.routes.take_turn_to_learn(address, now):
                 outcome = yield from self._learn(address, deadline)
                 is_usable = outcome.is_from_node if isinstance(outcome, Failure) else outcome.ready
-            if not is_usable:
+            if not is_usable and self.routes.current == address:
                 yield from self._searcher.maybe_find_ready_node(deadline)
         finally:
             self._next_idle_round_at = self.environment.now() + IDLE_PAUSE
