@@ -190,8 +190,12 @@ class Sender:
             is_usable = not self.routes.needs_search(address)
             if is_usable and self.routes.take_turn_to_learn(address, now):
                 outcome = yield from self._learn(address, deadline)
-                is_usable = outcome.is_from_node if isinstance(outcome, Failure) else outcome.ready
-            if not is_usable and self.routes.current == address:
+                if isinstance(outcome, Failure):
+                    # A request may have found another node meanwhile.
+                    is_usable = outcome.is_from_node or self.routes.current != address
+                else:
+                    is_usable = outcome.ready
+            if not is_usable:
                 yield from self._searcher.maybe_find_ready_node(deadline)
         finally:
             self._next_idle_round_at = self.environment.now() + IDLE_PAUSE
