@@ -528,7 +528,7 @@ impl Service for HostCell {
     ) -> BoxFuture<'static, Result<Vote>> {
         let found = self.get().and_then(|host| {
             let group = host.registry.receiver(header.route)?;
-            let chunks = while_snapshot_fits(Arc::clone(&host.space), &group, host.started, chunks)?;
+            let chunks = while_snapshot_fits(Arc::clone(&host.space), &group, &header, host.started, chunks)?;
             Ok((group, chunks))
         });
 

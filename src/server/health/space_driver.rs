@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use quorate_api::error::{Error, Result};
-use quorate_api::wire::request::{AppendRequest, AppendResponse, Channel, Route};
+use quorate_api::wire::request::{AppendRequest, AppendResponse, Channel, Route, SnapshotHeader};
 use quorate_base::env::files::Files;
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::{TaskResult, TaskSet, offload};
@@ -26,7 +26,9 @@ use quorate_cluster::node::members::member_list::Members;
 use quorate_cluster::node::replicas::boot::Stores;
 use quorate_cluster::node::replicas::registry::Registry;
 use quorate_cluster::raft::Group;
+use quorate_storage::machine::Membership;
 
+use crate::health::copies::{FirstCopy, Need};
 use crate::health::space::{Space, transfer_order};
 
 /// How often disk space is checked. Writes between two checks must fit in a quarter of the reserve.
@@ -166,23 +168,26 @@ pub(crate) fn while_disk_is_not_full(
 pub(crate) fn while_snapshot_fits(
     space: Arc<Space>,
     group: &Group,
+    header: &SnapshotHeader,
     started: Instant,
     chunks: BoxStream<'static, Result<Bytes>>,
 ) -> Result<BoxStream<'static, Result<Bytes>>> {
-    let is_new = group.applied().borrow().is_none();
-    let group = group.id();
     check_disk_space(&space, DiskSpace::Enough)?;
-    if is_new && !space.aborted_copies.locked().may_begin(group, space.spare_bytes(), started.elapsed()) {
+    let is_new = group.applied().borrow().is_none();
+    let mut first_copy = is_new.then(|| FirstCopy {
+        group: group.id(),
+        need: need_of(header),
+        first_spare_bytes: space.spare_bytes(),
+        received_bytes: 0,
+    });
+    if first_copy.is_some_and(|copy| !space.aborted_copies.locked().may_begin(copy, started.elapsed())) {
         return Err(Error::NoSpace { free_bytes: space.free_bytes() });
     }
 
-    let mut received_bytes = 0;
     let checked = chunks.map(move |chunk| {
-        received_bytes += chunk.as_ref().map_or(0, Bytes::len) as u64;
-        let spare_bytes = space.spare_bytes();
-        if is_new && !space.aborted_copies.locked().may_continue(group, received_bytes, spare_bytes, started.elapsed()) {
-            warn!(%group, received_bytes, spare_bytes, "too little disk space for a new replica; its copy is removed");
-            return Err(Error::NoSpace { free_bytes: space.free_bytes() });
+        if let Some(copy) = &mut first_copy {
+            copy.received_bytes += chunk.as_ref().map_or(0, Bytes::len) as u64;
+            check_first_copy(&space, *copy, started.elapsed())?;
         }
         check_disk_space(&space, DiskSpace::Low)?;
         chunk
@@ -193,4 +198,22 @@ pub(crate) fn while_snapshot_fits(
         Ok(rest.next().await.transpose()?.map(|chunk| (chunk, rest)))
     });
     Ok(until_error.boxed())
+}
+
+/// A membership that cannot be decoded fails later, when the snapshot is installed.
+fn need_of(header: &SnapshotHeader) -> Need {
+    let voters =
+        Membership::decode(&header.membership).map(|membership| membership.voters).unwrap_or_default();
+    if voters.iter().any(|set| set.contains(&header.route.to)) { Need::Voter } else { Need::Optional }
+}
+
+fn check_first_copy(space: &Space, copy: FirstCopy, now: Duration) -> Result<()> {
+    let spare_bytes = space.spare_bytes();
+    if space.aborted_copies.locked().may_continue(copy, spare_bytes, now) {
+        return Ok(());
+    }
+
+    let FirstCopy { group, received_bytes, .. } = copy;
+    warn!(%group, received_bytes, spare_bytes, "too little disk space for a new replica; its copy is removed");
+    Err(Error::NoSpace { free_bytes: space.free_bytes() })
 }
