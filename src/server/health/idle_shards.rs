@@ -1,6 +1,7 @@
 //! Lets shards without writes give up their old versions. Only entries raise the floors of a shard, so these would stay forever.
 //!
-//! That wakes the shards, so it is done only if it promises disk space. The collector always does it after a range deletion.
+//! That wakes the shards, so it is done only if it promises disk space. The collector always does it after a range deletion,
+//! and for a mebibyte of expired versions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

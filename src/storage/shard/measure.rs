@@ -6,7 +6,7 @@
 use quorate_base::codec::layout;
 use quorate_base::codec::layout::{Family, KeyParts, Slot};
 use quorate_base::types::shard::Size;
-use quorate_base::types::{Key, KeyRange};
+use quorate_base::types::{Key, KeyRange, Timestamp};
 
 use crate::machine::MachineError;
 use crate::mvcc::version::Header;
@@ -46,6 +46,11 @@ impl ShardReader {
     /// An estimate of the replaced and deleted versions that a snapshot would include.
     pub fn old_version_bytes(&self) -> u64 {
         self.old_versions().bytes()
+    }
+
+    /// The part of them that goes when the floor rises to this timestamp.
+    pub fn old_version_bytes_up_to(&self, floor: Timestamp) -> u64 {
+        self.old_versions().bytes_up_to(floor)
     }
 
     /// Whether that estimate is for the replica's present keys.

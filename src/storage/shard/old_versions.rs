@@ -50,6 +50,11 @@ impl OldVersions {
         self.periods.iter().map(|period| period.bytes).sum()
     }
 
+    /// The part that no reader above `floor` can see.
+    pub(super) fn bytes_up_to(&self, floor: Timestamp) -> u64 {
+        self.periods.iter().filter(|period| period.last <= floor).map(|period| period.bytes).sum()
+    }
+
     /// Marks the beginning of a measurement.
     pub(super) fn mark(&self) -> u64 {
         self.added_bytes

@@ -117,3 +117,23 @@ fn an_idle_shard_forgets_the_keys_of_a_range_deletion() {
         assert!(leader_of(cluster, "z").1.reader().row().floors.history > deleted);
     });
 }
+
+#[test]
+fn the_expired_versions_of_an_idle_shard_need_no_space_on_a_new_replica() {
+    simulated(async |cluster| {
+        let clock = three_shards(cluster).await;
+        let kv = Kv::new(client(&cluster.ids(), cluster, &clock));
+        for _ in 0..600 {
+            kv.put("z".into(), vec![1; 2_000].into(), WriteOptions::default()).await.unwrap();
+        }
+        let reader = leader_of(cluster, "z").1.reader().clone();
+        sleep(MINUTE).await;
+        assert!(reader.old_version_bytes() > 1_000_000);
+
+        for node in cluster.ids() {
+            cluster.clock(node).set_offset_ms(11 * 60_000);
+        }
+        sleep(MINUTE).await;
+        assert_eq!(reader.old_version_bytes(), 0);
+    });
+}

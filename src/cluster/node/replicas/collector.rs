@@ -26,8 +26,10 @@ const CLEARING_STEPS_MAX: usize = 64;
 const BATCHES: usize = 16;
 /// The first steps of clearing write only one batch each. That is enough for a small replica.
 const SHORT_CLEARING_STEPS: usize = 16;
-/// How often idle shards with deleted keys are searched for.
+/// How often idle shards with expired versions are searched for.
 const ROUNDS_PER_IDLE_SEARCH: u64 = 30;
+/// Fewer expired versions keep no copy from fitting on a disk, and are not worth waking a shard.
+const EXPIRED_BYTES_MIN: u64 = 1024 * 1024;
 
 /// Runs until `stop`. A failure ends the node, since the engine is poisoned then.
 pub async fn run(
@@ -57,10 +59,12 @@ pub async fn run(
     Ok(())
 }
 
-/// Proposes an empty entry in the shards that would otherwise keep the values of a range deletion until their next write.
-/// A failure is repeated at the next search.
+/// Proposes an empty entry in the shards that would otherwise keep expired versions until their next write. These take disk
+/// space, and a new replica would need space for them too. A failure is repeated at the next search.
 async fn raise_idle(registry: &Registry) {
-    let idle = registry.shards_where(|replica| replica.leads() && keeps_old_deletion(replica));
+    let idle = registry.shards_where(|replica| {
+        replica.leads() && (keeps_old_deletion(replica) || keeps_many_expired_versions(replica))
+    });
     let _ = timeout(ROUND, join_all(idle.iter().map(Replica::raise_timestamp))).await;
 }
 
@@ -69,6 +73,14 @@ fn keeps_old_deletion(replica: &Replica) -> bool {
     let row = replica.reader().row();
     let is_idle = row.last_timestamp < replica.time_ago(Duration::from_millis(row.history_retention_ms));
     is_idle && row.floors.history < row.last_outcome
+}
+
+/// Each entry drops the expired versions, so a shard with writes has few.
+fn keeps_many_expired_versions(replica: &Replica) -> bool {
+    let row = replica.reader().row();
+    let held = row.holds.oldest(replica.time_ago(Duration::ZERO));
+    let floor = replica.time_ago(Duration::from_millis(row.history_retention_ms)).min(held);
+    replica.reader().old_version_bytes_up_to(floor) >= EXPIRED_BYTES_MIN
 }
 
 /// One round of a collector. Returns the replicas that may have more.
