@@ -87,6 +87,9 @@ pub fn node_hosts(name: &str, given: &[String]) -> Vec<String> {
             hosts.push(host.clone());
         }
     }
+
+    // The gRPC library of Python prints an error for each wildcard that it meets before the name that it searches.
+    hosts.sort_by_key(|host| host.starts_with('*'));
     hosts
 }
 
