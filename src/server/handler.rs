@@ -408,6 +408,7 @@ async fn serve_internal(host: &Host, request: InternalRequest, until: Instant) -
             let group = route.map(|route| host.registry.receiver(route)).transpose()?;
             InternalResponse::Fitness(host.fitness.own(group.as_ref()))
         }
+        InternalRequest::LedShards(keys) => InternalResponse::LedShards(host.led_shards(&keys)),
         InternalRequest::QuietHeartbeats(quiet) => {
             let receiver = |route| host.registry.receiver(route).ok();
             InternalResponse::QuietHeartbeats(host.heard_lists.answer(&quiet, receiver))

@@ -462,6 +462,9 @@ impl RecordingNode {
             Request::Internal(InternalRequest::RecoverNode(_)) => {
                 Response::Internal(InternalResponse::RecoverNode)
             }
+            Request::Internal(InternalRequest::LedShards(keys)) => {
+                Response::Internal(InternalResponse::LedShards(vec![shard_descriptor(); keys.len()]))
+            }
             Request::Internal(InternalRequest::Fitness(route)) => {
                 Response::Internal(InternalResponse::Fitness(Fitness {
                     broken_links: 3,
@@ -940,6 +943,7 @@ fn one_of_each_request() -> Vec<Request> {
             (shard, confirmation),
             (GroupId::Placement, confirmation),
         ])),
+        Request::Internal(InternalRequest::LedShards(vec!["k".into(), "l".into()])),
         Request::Internal(InternalRequest::Fitness(None)),
         Request::Internal(InternalRequest::Fitness(Some(route(shard)))),
         Request::Internal(InternalRequest::Terms(vec![route(shard), route(GroupId::Placement)])),

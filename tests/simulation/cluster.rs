@@ -24,7 +24,7 @@ use quorate::node::selfcheck;
 use quorate::server::health::readiness_state::Readiness;
 use quorate::server::health::space::Space;
 use quorate::server::host_cell::HostCell;
-use quorate::server::start::assembly::Assembly;
+use quorate::server::start::assembly::{Assembly, watch_readiness};
 use quorate::shard::ChangeLimits;
 use quorate::testkit::disk::CrashDisk;
 use quorate::types::node::{Identity, Member, Role, StartId};
@@ -223,8 +223,10 @@ impl Cluster {
                 tasks.spawn("introductions", |stop| introductions.run(Arc::clone(&assembly.boot.fail), stop));
             }
             let engine = Arc::downgrade(&assembly.boot.engine);
+            let leader_timeout = assembly.boot.raft.election_timeout_max;
             let why = match assembly.open(&handler, &mut tasks).await {
                 Ok(stores) => {
+                    watch_readiness(&handler, leader_timeout, &mut tasks);
                     let host = handler.get().expect("it is open");
                     *lock(&opened) = Some(Opened {
                         registry: Arc::clone(&stores.registry),

@@ -53,7 +53,7 @@ pub enum Scenario {
     Recovery,
     /// The survivor of a recovery was down while the cluster changed.
     Absence(Absence),
-    /// One fault lasts until the end, and the cluster must make progress all the time.
+    /// One or two faults last until the end, and the cluster must make progress all the time.
     Liveness { is_placement_paused: bool },
     /// Many nodes with as many shards lose one of their three zones.
     LostZone,
@@ -192,6 +192,8 @@ pub const FIRST_OF_ABSENCE: u64 = 3_000_000;
 pub const FIRST_OF_SLOWNESS: u64 = 4_000_000;
 /// Seeds from this one on keep a fault until the end. Eight seeds in a row have all kinds.
 pub const FIRST_OF_LIVENESS: u64 = 5_000_000;
+/// Seeds from this one on have a broken link and a second fault. Four seeds in a row have all kinds of the second one.
+pub const FIRST_OF_TWO_FAULTS: u64 = 5_500_000;
 /// Seeds from this one on lose a zone. Their last three digits are the number of nodes.
 pub const FIRST_OF_LOST_ZONE: u64 = 6_000_000;
 /// How long the slowness or the fault lasts.
@@ -219,6 +221,7 @@ impl Plan {
         let mut randomness = Seeded::new(seed);
         let plan = match seed % MERGES {
             _ if seed >= FIRST_OF_LOST_ZONE => return lost_zone::plan(seed, &mut randomness),
+            _ if seed >= FIRST_OF_TWO_FAULTS => return liveness::plan_with_two_faults(seed, &mut randomness),
             _ if seed >= FIRST_OF_LIVENESS => return liveness::plan(seed, &mut randomness),
             _ if seed >= FIRST_OF_SLOWNESS => return Plan::slowness(seed, &mut randomness),
             _ if seed >= FIRST_OF_ABSENCE => return Plan::absence(seed, &mut randomness),

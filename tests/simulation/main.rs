@@ -9,6 +9,7 @@
 //! cargo test --test simulation -- --first 3000000       short runs that recover through a node that was down
 //! cargo test --test simulation -- --first 4000000       long runs in which nodes are slow for minutes
 //! cargo test --test simulation -- --first 5000000       runs that must make progress during a fault that never ends
+//! cargo test --test simulation -- --first 5500000       the same with a broken link and a second fault
 //! cargo test --test simulation -- --seed 6000100        100 nodes lose a zone, and repair their shards
 //! cargo test --test simulation -- --seed 17             one seed, with the events before a failure
 //! cargo test --test simulation -- --seed 17 --shrink    the fewest faults that still cause the failure

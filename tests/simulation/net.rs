@@ -615,6 +615,7 @@ fn kind(request: &Request) -> &'static str {
         Request::Internal(InternalRequest::SurveyNode(_)) => "survey",
         Request::Internal(InternalRequest::RecoverNode(_)) => "step of a recovery",
         Request::Internal(InternalRequest::Fitness(_)) => "fitness",
+        Request::Internal(InternalRequest::LedShards(_)) => "led shards",
         Request::Internal(InternalRequest::Clock) => "clock",
     }
 }

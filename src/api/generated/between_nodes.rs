@@ -616,6 +616,31 @@ pub mod transport_client {
                 .insert(GrpcMethod::new("quorate.v1.Transport", "ReadFitness"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns those of some shards that the receiver leads with a majority. For a node that reaches no majority itself.
+        pub async fn find_led_shards(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FindLedShardsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FindLedShardsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::checked::CheckedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Transport/FindLedShards",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Transport", "FindLedShards"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns what the receiver has, for the plan of a recovery. Changes nothing.
         pub async fn survey_node(
             &mut self,
@@ -925,6 +950,14 @@ pub mod transport_server {
             request: tonic::Request<super::ReadFitnessRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ReadFitnessResponse>,
+            tonic::Status,
+        >;
+        /// Returns those of some shards that the receiver leads with a majority. For a node that reaches no majority itself.
+        async fn find_led_shards(
+            &self,
+            request: tonic::Request<super::FindLedShardsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FindLedShardsResponse>,
             tonic::Status,
         >;
         /// Returns what the receiver has, for the plan of a recovery. Changes nothing.
@@ -1970,6 +2003,51 @@ pub mod transport_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReadFitnessSvc(inner);
+                        let codec = crate::wire::checked::CheckedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Transport/FindLedShards" => {
+                    #[allow(non_camel_case_types)]
+                    struct FindLedShardsSvc<T: Transport>(pub Arc<T>);
+                    impl<
+                        T: Transport,
+                    > tonic::server::UnaryService<super::FindLedShardsRequest>
+                    for FindLedShardsSvc<T> {
+                        type Response = super::FindLedShardsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FindLedShardsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Transport>::find_led_shards(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FindLedShardsSvc(inner);
                         let codec = crate::wire::checked::CheckedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -7626,6 +7626,20 @@ pub struct ReadFitnessResponse {
     #[prost(bool, tag = "7")]
     pub refuses_puts: bool,
 }
+/// Asks which shards a node leads with a majority.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindLedShardsRequest {
+    /// A stored key of each shard.
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// The response to FindLedShardsRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FindLedShardsResponse {
+    /// The shards that the node leads, and in which a majority has just answered it.
+    #[prost(message, repeated, tag = "1")]
+    pub shards: ::prost::alloc::vec::Vec<ShardDescriptor>,
+}
 /// The kind of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

@@ -418,6 +418,11 @@ impl Outgoing {
                 let v1::ReadClockResponse { wall_ms, median_ms } = response.into_inner();
                 Ok(InternalResponse::Clock(wall_ms, (median_ms != 0).then_some(median_ms)))
             }
+            InternalRequest::LedShards(keys) => {
+                let request = self.wrap(v1::FindLedShardsRequest { keys });
+                let response = self.transport().find_led_shards(request).await?;
+                Ok(InternalResponse::LedShards(convert::led_shards_of(response.into_inner())?))
+            }
             InternalRequest::Fitness(route) => {
                 let request = self.wrap(convert::fitness_request_out(route));
                 let response = match self.transport().read_fitness(request).await {

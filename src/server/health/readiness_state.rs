@@ -1,5 +1,6 @@
 //! Whether the node is ready, for everything that asks. `readiness/driver.rs` and `readiness/startup_driver.rs` update it.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
@@ -8,8 +9,8 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use quorate_api::error::{Error, Result};
-use quorate_base::types::KeyRange;
 use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::{GroupId, KeyRange};
 
 use crate::health::readiness::{LostShards, Report, lost_shard};
 use crate::health::startup::Wait;
@@ -27,6 +28,8 @@ pub struct Readiness {
     ready: watch::Sender<bool>,
     /// Each receiver belongs to a request that has waited for longer than [`ANSWER_EXPECTED`].
     lost: watch::Sender<LostShards>,
+    /// The shards of which this node reaches the leader, but no majority.
+    led_elsewhere: Arc<RwLock<BTreeSet<GroupId>>>,
     stopping: CancellationToken,
 }
 
@@ -92,6 +95,14 @@ impl Readiness {
             *known = lost;
             has_changed
         });
+    }
+
+    pub(crate) fn is_led_elsewhere(&self, group: GroupId) -> bool {
+        self.led_elsewhere.read().expect("nothing panics under this lock").contains(&group)
+    }
+
+    pub(crate) fn set_led_elsewhere(&self, groups: BTreeSet<GroupId>) {
+        *self.led_elsewhere.write().expect("nothing panics under this lock") = groups;
     }
 
     /// Sets the result of the last check.

@@ -23,6 +23,7 @@ use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::ports::monitoring::Check;
 use crate::readiness::calls::{CallSchedule, FurtherCalls, Symptoms};
+use crate::readiness::leaders::find_led;
 use crate::readiness::newest_voters::NewestVoters;
 
 /// How often the replicas are checked.
@@ -138,32 +139,41 @@ async fn check_regularly(host: &Host, leader_timeout: Duration, newest: &NewestV
         // Other nodes matter only if some replica is unavailable, or requests depend on shards on other nodes.
         let asks =
             !unserved.is_empty() || !symptoms.reads_here || symptoms.has_waiting || !suspects.is_empty();
-        let mut answering = BTreeSet::new();
-        if asks {
+        let answering = if asks {
             let local = groups.iter().filter(|group| unserved.contains_key(&group.id()));
             let doubtful = local
                 .flat_map(|group| group.membership().nodes.into_values())
                 .chain(voters_of(&suspects))
                 .collect();
-            answering = find_answering(host, &availabilities, doubtful, further).await;
-        }
-
-        let why_unserved = |id: GroupId| {
-            let group = groups.iter().find(|group| group.id() == id);
-            group.map_or(Fault::NoMajority, |group| newest.why_unserved(group, &answering))
+            find_answering(host, &availabilities, doubtful, further).await
+        } else {
+            host.fitness.answering()
         };
+
         let ShardsElsewhere { readable, mut without_majority } = if asks {
             shards_elsewhere(host, &availabilities, suspects, &answering)
         } else {
             ShardsElsewhere::default()
         };
-        let abilities =
-            Abilities { reads_elsewhere: readable.is_some(), knows_users: host.access.is_ready() };
+        let led = find_led(host, &unserved, &without_majority, &answering).await;
+        without_majority.retain(|shard| !led.contains(&shard.id.group()));
+
+        let why_unserved = |id: GroupId| match groups.iter().find(|group| group.id() == id) {
+            Some(_) if led.contains(&id) => Fault::NoLeader,
+            Some(group) => newest.why_unserved(group, &answering),
+            None => Fault::NoMajority,
+        };
+        let abilities = Abilities {
+            reads_elsewhere: readable.is_some() || !led.is_empty(),
+            knows_users: host.access.is_ready(),
+        };
         let report = tracker.evaluate(&availabilities, &unserved, why_unserved, abilities);
         let (without_leader, longest) = tracker.without_leader(began.elapsed(), &report);
         metrics::groups_without_leader(without_leader, longest);
+
         without_majority.extend(shards_without_majority(host, &report));
         host.readiness.set_lost(tracker.lost(began.elapsed(), without_majority));
+        host.readiness.set_led_elsewhere(led);
         host.readiness.set_report(report);
     }
 }

@@ -26,6 +26,7 @@ use quorate_api::wire::request::{
 };
 use quorate_base::injected::is_injected;
 use quorate_base::types::request::Answered;
+use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{GroupId, Key, NodeId};
 use quorate_cluster::node::replicas::replica::Replica;
 use quorate_cluster::node::routing::routes::Target;
@@ -146,11 +147,19 @@ impl Host {
         matches!(answer, Ok(Ok(_) | Err(Error::NotFound { .. } | Error::Overloaded { .. })))
     }
 
+    /// Those of the shards with these keys that this node leads with a majority. Other nodes can forward requests for them.
+    pub(crate) fn led_shards(&self, keys: &[Key]) -> Vec<ShardDescriptor> {
+        let replicas = keys.iter().filter_map(|key| self.registry.shard_of(key).ok());
+        let led = replicas.filter(|replica| replica.leads() && replica.group().is_served(ELECTED_WITHIN));
+        led.map(|replica| replica.reader().descriptor()).collect()
+    }
+
     /// Whether the other voters probably have a leader that this replica does not hear, because its disk is slow or its port is
     /// closed. During an election or without a majority, a forwarded write would only risk an unknown outcome.
     fn is_cut_off_from_leader(&self, group: &Group) -> bool {
         group.time_since_leader_message() >= ELECTED_WITHIN
-            && has_majority(&group.membership(), &self.fitness.others().into_keys().collect())
+            && (self.readiness.is_led_elsewhere(group.id())
+                || has_majority(&group.membership(), &self.fitness.others().into_keys().collect()))
     }
 
     /// Forwards a request to another node.

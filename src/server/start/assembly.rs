@@ -2,6 +2,7 @@
 //! [`crate::start()`] adds listeners; simulations use the node without them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -27,6 +28,7 @@ use crate::health::space::Space;
 use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::keys::{expiry, sizes, transactions};
+use crate::readiness;
 use crate::start::base::{Base, ShardChanges};
 use crate::transaction_jobs::Transactions;
 
@@ -149,4 +151,12 @@ impl Assembly {
         tasks.spawn("etcd writers", |stop| writers.run(stop));
         Ok(stores)
     }
+}
+
+/// Starts the checks of readiness on an open node. A leader without messages for `leader_timeout` counts as unreachable.
+///
+/// This is a step of its own, because a node with TLS must require users before it can be ready.
+pub fn watch_readiness(node: &HostCell, leader_timeout: Duration, tasks: &mut TaskSet) {
+    tasks.spawn("startup", |stop| readiness::startup_driver::run(node.clone(), stop));
+    tasks.spawn("readiness", |stop| readiness::driver::watch(node.clone(), leader_timeout, stop));
 }

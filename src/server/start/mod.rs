@@ -54,9 +54,8 @@ use crate::health::{disk_parts, engine_choice};
 use crate::host_cell::HostCell;
 use crate::ports::GrpcServer;
 use crate::ports::monitoring::history_driver;
-use crate::readiness;
 use crate::rewrite_driver::{self, RewriteTarget};
-use crate::start::assembly::Assembly;
+use crate::start::assembly::{Assembly, watch_readiness};
 use crate::start::consensus::{Consensus, consensus_runtime};
 use crate::start::listeners::{
     Ports, address, serve_api, serve_clients, serve_etcd, serve_http, serve_nodes,
@@ -383,14 +382,6 @@ fn selfcheck_options(options: &Options, sizes: &Sizes) -> selfcheck::Options {
         scrub_bytes_per_s: sizes.scrub_bytes_per_second,
         scrub_interval: options.scrub_interval,
     }
-}
-
-fn watch_readiness(node: &HostCell, leader_timeout: Duration, tasks: &mut TaskSet) {
-    let (node, starting) = (node.clone(), node.clone());
-    tasks.spawn("startup", |stop| readiness::startup_driver::run(starting, stop));
-    tasks.spawn("readiness", move |stop| async move {
-        readiness::driver::watch(node, leader_timeout, stop).await
-    });
 }
 
 async fn open_directory(options: &Options, files: &Arc<dyn Files>) -> Result<DataDirectory, StartError> {

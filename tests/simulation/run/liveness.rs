@@ -1,6 +1,6 @@
-//! A run whose fault is never repaired. It checks progress during the fault:
+//! A run whose faults are never repaired. It checks progress meanwhile:
 //!
-//! 1. Reads and writes of all shards succeed within 30 s through each node that is not slow, also atomic ones.
+//! 1. Reads and writes of all shards succeed within 30 s through each running node, also atomic ones.
 //! 2. The leaders come to rest.
 //! 3. At the end, the bank transfers money and keeps its sum.
 
@@ -28,6 +28,7 @@ const PROGRESS_MAX: Duration = Duration::from_secs(30);
 const ATTEMPT_MAX: Duration = Duration::from_secs(3);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const ROUND_PAUSE: Duration = Duration::from_secs(2);
+const RULE_APPLIED_WITHIN: Duration = Duration::from_secs(5);
 /// Placement may still move each leader once for balance.
 const TERMS_AT_REST_MAX: u64 = 1;
 
@@ -39,11 +40,15 @@ impl Run {
         if !self.wait_for("a first leader", FIRST, Run::settled).await {
             return;
         }
+        if plan.read_nodes.is_some() {
+            self.set_rule("", 3);
+            sleep(RULE_APPLIED_WITHIN).await;
+        }
         self.split_accounts().await;
         self.arrange(vec![Arrangement::SetPaused(is_placement_paused)]);
 
         let mut probes = JoinSet::new();
-        for node in self.cluster.ids().into_iter().filter(|node| !plan.slow_nodes().contains(&node.0)) {
+        for node in self.cluster.ids().into_iter().filter(|node| !plan.dead_nodes().contains(&node.0)) {
             probes.spawn(Probe { node, target: self.target(), watch: Arc::clone(&self.watch) }.run());
         }
         self.inject_during(plan, 0..AT_REST_MS).await;

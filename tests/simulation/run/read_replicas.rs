@@ -23,7 +23,8 @@ impl Run {
         if let Some(nodes) = self.read_nodes {
             rule.forbidden.extend((nodes.are_read_only && replicas < nodes.first as usize).then(read_label));
             let wanted = [ReadReplicas { count: nodes.count, label: read_label() }];
-            let value = read_replicas::encode(&wanted).filter(|_| prefix != NOT_COPIED);
+            let value =
+                read_replicas::encode(&wanted).filter(|_| prefix != NOT_COPIED && nodes.count != Some(0));
             arrangements.push(Arrangement::SetSetting { name: read_replicas::setting(&rule.prefix), value });
         }
         arrangements.push(Arrangement::SetRule(rule));

@@ -66,6 +66,8 @@ requests! {
     clock: Clock -> wall_ms: u64, median_ms: Option<u64>;
     /// Returns how well the receiving node could lead, with this replica if one is named.
     fitness: Fitness(route: Option<Route>) -> fitness: Fitness;
+    /// Returns those of the shards with these keys that the receiving node leads with a majority.
+    led_shards: LedShards(keys: Vec<Key>) -> shards: Vec<ShardDescriptor>;
     /// The heartbeats of the quiet groups that the sender leads, to their replicas on the receiving node.
     quiet_heartbeats: QuietHeartbeats(quiet: QuietHeartbeats) -> answer: QuietAnswer;
     /// Returns the last term in which each of these replicas on the receiving node voted or followed a leader; `None` if it

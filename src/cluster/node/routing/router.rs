@@ -4,6 +4,7 @@
 //! Routes usually come from placement. If there is none for a key, placement may be down, so all other nodes
 //! are asked. A placed key is found as long as one of its replicas is up.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -160,6 +161,16 @@ impl Router {
     /// Like [`Router::known`], without copies. `visit` must not use the router.
     pub fn for_each_shard(&self, visit: impl FnMut(&ShardDescriptor)) {
         self.with_routes(|routes| routes.shards().for_each(visit));
+    }
+
+    /// The shards whose target is none of these nodes.
+    pub fn shards_not_routed_to(&self, nodes: &BTreeSet<NodeId>) -> Vec<ShardDescriptor> {
+        self.with_routes(|routes| {
+            let target = |shard: &ShardDescriptor| routes.target_of(shard.id, self.me.node);
+            let elsewhere =
+                routes.shards().filter(|shard| target(shard).is_some_and(|it| !nodes.contains(&it.node)));
+            elsewhere.cloned().collect()
+        })
     }
 
     /// See [`Routes::take_unanswered`].

@@ -277,6 +277,14 @@ impl Transport for TransportService {
         self.serve(request, convert::fitness_request_of, InternalRequest::fitness, convert::fitness_out).await
     }
 
+    async fn find_led_shards(
+        &self,
+        request: Request<v1::FindLedShardsRequest>,
+    ) -> Result<Response<v1::FindLedShardsResponse>, Status> {
+        let read = |message: v1::FindLedShardsRequest| Ok(message.keys);
+        self.serve(request, read, InternalRequest::led_shards, convert::led_shards_out).await
+    }
+
     async fn read_clock(
         &self,
         request: Request<v1::ReadClockRequest>,

@@ -1,4 +1,4 @@
-//! Converts the messages that create, check and remove replicas in `transport.proto`. Pure.
+//! Converts the messages that find, create, check and remove replicas in `transport.proto`. Pure.
 
 use quorate_base::types::shard::{HashAtPosition, RollingHash, ShardDescriptor};
 use quorate_base::types::{ReplicaId, ShardId, Timestamp};
@@ -10,6 +10,14 @@ use crate::wire::proto::v1;
 use crate::wire::request::{
     Check, CheckResult, CreateReplica, Creation, HashedRange, MembershipStatus, ReplicaName,
 };
+
+pub fn led_shards_out(shards: Vec<ShardDescriptor>) -> v1::FindLedShardsResponse {
+    v1::FindLedShardsResponse { shards: shards.into_iter().map(cluster::shard_out).collect() }
+}
+
+pub fn led_shards_of(response: v1::FindLedShardsResponse) -> Result<Vec<ShardDescriptor>> {
+    response.shards.into_iter().map(cluster::shard_of).collect()
+}
 
 pub fn create_replica_out(create: CreateReplica) -> v1::CreateReplicaRequest {
     v1::CreateReplicaRequest { shard: Some(cluster::shard_out(create.descriptor)), replica: create.replica.0 }
