@@ -469,6 +469,7 @@ impl RecordingNode {
                 Response::Internal(InternalResponse::Fitness(Fitness {
                     broken_links: 3,
                     lasting_broken_links: 2,
+                    late_nodes: vec![NodeId(4)],
                     refuses_puts: true,
                     sync: Duration::from_millis(3),
                     apply: Duration::from_millis(700),

@@ -7625,6 +7625,9 @@ pub struct ReadFitnessResponse {
     /// Whether the node has too little disk space for puts.
     #[prost(bool, tag = "7")]
     pub refuses_puts: bool,
+    /// The ids of the nodes whose last answer to the node has reported a late sync.
+    #[prost(uint64, repeated, tag = "8")]
+    pub late_nodes: ::prost::alloc::vec::Vec<u64>,
 }
 /// Asks which shards a node leads with a majority.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -10,7 +10,7 @@ use quorate::types::overview::Arrangement;
 use quorate::types::recovery::RecoveryRequest;
 use quorate::types::{GroupId, NodeId};
 use quorate::wire::request::{AdminRequest, Call, SplitShard};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::contention::{SETTLED, leader_of, three_shards};
 use crate::levels::simulated;
@@ -52,6 +52,30 @@ fn a_leader_that_cannot_do_its_work_is_replaced_once() {
             }
         });
     }
+}
+
+#[test]
+fn the_only_node_with_all_links_leads_again_after_its_stalls_although_no_client_writes() {
+    simulated(async |cluster| {
+        let (kv, _) = with_known_leader(cluster).await;
+        cluster.net.change(|links| links.cut = [(NODES[1], NODES[2]), (NODES[2], NODES[1])].into());
+
+        for _ in 0..2 {
+            cluster.slow_apply(LEADER, 4_000);
+            put(&kv, 1).await;
+            wait(REPLACED_WITHIN, || group_at(cluster, LEADER).leading().is_err()).await;
+            sleep(Duration::from_secs(5)).await;
+            cluster.slow_apply(LEADER, 0);
+
+            let leads = async {
+                while group_at(cluster, LEADER).leading().is_err() {
+                    sleep(Duration::from_millis(100)).await;
+                }
+            };
+            timeout(Duration::from_secs(20), leads).await.expect("the node with all links leads");
+            sleep(Duration::from_secs(20)).await;
+        }
+    });
 }
 
 #[test]

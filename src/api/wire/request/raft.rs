@@ -176,6 +176,8 @@ pub struct Fitness {
     pub lasting_broken_links: u32,
     /// Whether it has too little disk space for puts.
     pub refuses_puts: bool,
+    /// The nodes that have reported a late sync to it. Empty from nodes up to 0.8.0.
+    pub late_nodes: Vec<NodeId>,
 }
 
 impl Fitness {

@@ -15,26 +15,26 @@ use tokio_util::sync::CancellationToken;
 use quorate_api::wire::request::{Call, Channel, Fitness, InternalRequest};
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::TaskResult;
+use quorate_base::injected::is_injected;
 use quorate_base::types::NodeId;
 use quorate_storage::wal::Wal;
 
 use crate::node::agent::links::BrokenLinks;
 use crate::node::agent::questions::{Questions, ROUND};
+use crate::node::agent::rest::{Rest, Sample};
 use crate::node::members::member_list::Nodes;
 use crate::node::replicas::registry::Registry;
-use crate::raft::{DELAY_VALID_FOR, Group};
+use crate::raft::{DELAY_VALID_FOR, Group, LATE_FROM};
 
 /// A node that needs longer counts as silent.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 /// An answer is current until the next one is expected. Each round without a question extends this.
 const ANSWER_VALID_FOR: Duration = Duration::from_millis(1_500);
-/// The first [`Rest`] of a node. It doubles if the node is slow again within [`REST_MAX`].
-const REST_MIN: Duration = Duration::from_secs(30);
-const REST_MAX: Duration = Duration::from_secs(600);
 
 /// The fitness of this node, and the last answers of the others.
 pub struct FitnessTable {
     me: NodeId,
+    started: Instant,
     wal: Wal,
     is_stopping: Box<dyn Fn() -> bool + Send + Sync>,
     refuses_puts: Box<dyn Fn() -> bool + Send + Sync>,
@@ -52,15 +52,6 @@ struct Known {
     rest: Option<Rest>,
 }
 
-/// The time in which a node still reports the delay for which it has given up a leadership. Otherwise it would look prompt
-/// whenever no entry waits, and get the role back.
-#[derive(Clone, Copy)]
-struct Rest {
-    began: Instant,
-    length: Duration,
-    delay: Duration,
-}
-
 impl FitnessTable {
     pub fn new(
         me: NodeId,
@@ -70,6 +61,7 @@ impl FitnessTable {
     ) -> FitnessTable {
         FitnessTable {
             me,
+            started: Instant::now(),
             wal,
             is_stopping: Box::new(is_stopping),
             refuses_puts: Box::new(refuses_puts),
@@ -101,6 +93,7 @@ impl FitnessTable {
                 }
                 _ = ticks.tick() => {
                     round += 1;
+                    self.sample_rest(&registry);
                     let due = self.begin_round(round, &nodes(), &asked, &registry);
                     asked.extend(&due);
                     calls.extend(due.into_iter().map(|node| self.ask(node, channel.as_ref())));
@@ -116,8 +109,11 @@ impl FitnessTable {
 
         let known = self.known.locked();
         let silent = known.answers.iter().filter(|(_, answer)| answer.is_none());
-        let rest = known.rest.filter(|rest| rest.began.elapsed() < rest.length);
-        let earlier_delay = rest.map_or(Duration::ZERO, |rest| rest.delay);
+        let late = known
+            .answers
+            .iter()
+            .filter(|(_, answer)| answer.as_ref().is_some_and(|(_, fitness)| fitness.sync >= LATE_FROM));
+        let earlier_delay = known.rest.map_or(Duration::ZERO, |rest| rest.delay(self.started.elapsed()));
         let refuses_puts = (self.refuses_puts)();
         Fitness {
             sync: last_sync.max(syncs.under_way.unwrap_or_default()),
@@ -127,6 +123,7 @@ impl FitnessTable {
             broken_links: known.links.count(),
             lasting_broken_links: known.links.count_lasting(known.lag),
             refuses_puts,
+            late_nodes: late.map(|(node, _)| *node).collect(),
         }
     }
 
@@ -160,12 +157,25 @@ impl FitnessTable {
 
     pub(super) fn begin_rest(&self, delay: Duration) {
         let mut known = self.known.locked();
-        let length = match known.rest {
-            Some(last) if last.began.elapsed() < last.length => last.length,
-            Some(last) if last.began.elapsed() < last.length + REST_MAX => REST_MAX.min(2 * last.length),
-            Some(_) | None => REST_MIN,
-        };
-        known.rest = Some(Rest { began: Instant::now(), length, delay });
+        known.rest = Some(Rest::begin(known.rest, delay, self.started.elapsed()));
+    }
+
+    fn sample_rest(&self, registry: &Registry) {
+        let at = self.started.elapsed();
+        if !self.known.locked().rest.is_some_and(|rest| rest.lasts(at)) || is_injected("stall-outlasts-links")
+        {
+            return;
+        }
+
+        let groups = registry.groups();
+        let is_sync_late = self.wal.syncs().under_way >= Some(LATE_FROM);
+        let is_late = is_sync_late || groups.iter().any(|group| group.apply_delay().has_backlog);
+        let positions = groups.iter().filter_map(|group| *group.applied().borrow());
+        let applied = positions.map(|position| position.index).sum();
+
+        if let Some(rest) = &mut self.known.locked().rest {
+            rest.record(Sample { at, is_late, applied });
+        }
     }
 
     /// Returns the nodes to ask now. The calls to those in `asked` are still in progress.

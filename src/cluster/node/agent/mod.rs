@@ -5,6 +5,7 @@ pub mod health;
 mod links;
 mod questions;
 mod succession;
+mod rest;
 pub mod fitness;
 pub mod succession_driver;
 pub mod stepper;

@@ -20,7 +20,7 @@ const LATE_FOR_MAX: Duration = Duration::from_secs(2);
 /// A successor must be this many times as fast.
 const FASTER_TIMES: u32 = 5;
 /// With this delay, the first attempts of clients time out. Such a leader is worse than one that some nodes cannot call.
-const STALLED_FROM: Duration = Duration::from_secs(2);
+pub(super) const STALLED_FROM: Duration = Duration::from_secs(2);
 const SATURATED_PERCENT: u64 = 90;
 /// Saturated processors explain delays up to this one. They are left to placement, since the load would follow the leadership.
 const SATURATED_DELAY_MAX: Duration = Duration::from_secs(4);
@@ -85,6 +85,12 @@ impl Candidates {
         is_slower(of_other, of_one, LATE_FROM) && !self.has_better_links(other, one)
     }
 
+    /// Whether a voter would be a better leader if it did not report a stall.
+    pub(super) fn is_only_stalled(&self, voter: NodeId) -> bool {
+        self.nodes.get(&voter).is_some_and(|fitness| fitness.apply >= STALLED_FROM)
+            && self.has_better_links(voter, self.leader)
+    }
+
     /// Whether so many voters are known to sync late that the votes of any election would expire.
     pub(super) fn are_votes_late(&self) -> bool {
         let is_late =
@@ -106,11 +112,24 @@ impl Candidates {
 
     /// Whether a voter can call a majority that stores its votes in time. Otherwise a transfer would leave no leader at all.
     fn can_be_elected(&self, candidate: NodeId) -> bool {
-        let silent = &self.nodes[&candidate].silent_nodes;
-        let votes = |voter: &&NodeId| {
-            !silent.contains(voter) && self.nodes.get(voter).is_some_and(|fitness| fitness.sync < LATE_FROM)
-        };
-        votes(&&candidate) && self.voters.iter().filter(votes).count() > self.voters.len() / 2
+        let votes = self.voters.iter().filter(|voter| self.votes_in_time(**voter, candidate));
+        self.votes_in_time(candidate, candidate) && votes.count() > self.voters.len() / 2
+    }
+
+    fn votes_in_time(&self, voter: NodeId, candidate: NodeId) -> bool {
+        let of_candidate = &self.nodes[&candidate];
+        if of_candidate.silent_nodes.contains(&voter) {
+            return false;
+        }
+        if let Some(of_voter) = self.nodes.get(&voter) {
+            return of_voter.sync < LATE_FROM;
+        }
+
+        // Only the candidate knows a voter behind a broken link. Before that link has lasted, the voter may just have stopped.
+        let of_leader = &self.nodes[&self.leader];
+        of_leader.silent_nodes.contains(&voter)
+            && of_leader.lasting_broken_links > 0
+            && !of_candidate.late_nodes.contains(&voter)
     }
 }
 
@@ -164,6 +183,12 @@ mod tests {
         assert_eq!(successors(&[&applies(1), just_cut]), [2], "n3 may just have stopped");
         assert_eq!(successors(&[cut, &applies(3)]), [0; 0]);
         assert_eq!(successors(&[&applies(3), cut]), [2]);
+
+        let slow_disk = |fitness: &Fitness| Fitness { sync: Duration::from_millis(700), ..fitness.clone() };
+        let knows_late_third = &Fitness { late_nodes: vec![NodeId(3)], ..well.clone() };
+        assert_eq!(successors(&[&slow_disk(cut), well]), [2], "n3 votes for n2");
+        assert_eq!(successors(&[&slow_disk(cut), knows_late_third]), [0; 0]);
+        assert_eq!(successors(&[&slow_disk(just_cut), well]), [0; 0], "n3 may just have stopped");
 
         assert_eq!(successors(&[&broken(2, &[]), &broken(1, &[1]), &broken(1, &[1])]), [2, 3]);
         assert_eq!(successors(&[&broken(2, &[3]), &broken(1, &[1, 3])]), [0; 0], "n2 reaches no majority");

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt, stream};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
@@ -26,6 +26,8 @@ use crate::raft::Group;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Groups that look for a successor at the same time. The others wait.
 const SEARCHES_MAX: usize = 16;
+/// How often a leader proposes an empty entry while it waits for a stalled voter.
+const TEST_ENTRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Checks the groups that this node leads until `stop`.
 pub async fn run(
@@ -36,6 +38,7 @@ pub async fn run(
 ) -> TaskResult {
     // A new leader first has time to remove the replica of the last one, which would otherwise get the role back.
     let mut led_with_broken_links: BTreeMap<GroupId, Instant> = BTreeMap::new();
+    let mut next_test_entry = Instant::now();
     while stop.run_until_cancelled(sleep(CHECK_INTERVAL)).await.is_some() {
         let processor_percent = report.borrow().as_ref().and_then(|report| report.processor_percent);
         let own = table.own(None);
@@ -56,9 +59,18 @@ pub async fn run(
             };
             Some((group, reason))
         });
-        let transfers = stream::iter(unfit)
-            .for_each_concurrent(SEARCHES_MAX, |(group, reason)| maybe_transfer(&table, group, reason));
-        stop.run_until_cancelled(transfers.boxed()).await;
+        let transfers: Vec<_> = unfit.map(|(group, reason)| maybe_transfer(&table, group, reason)).collect();
+        let transfers = stream::iter(transfers).buffer_unordered(SEARCHES_MAX).collect::<Vec<_>>();
+        let waiting = stop.run_until_cancelled(transfers.boxed()).await.unwrap_or_default();
+
+        // Only an entry shows that a stall has ended, and the only clients may be those behind the broken link.
+        let mut waiting_shards = waiting.into_iter().flatten().filter(|group| *group != GroupId::Placement);
+        if Instant::now() >= next_test_entry
+            && let Some(replica) = waiting_shards.find_map(|group| registry.shard(group.as_shard()).ok())
+        {
+            next_test_entry = Instant::now() + TEST_ENTRY_INTERVAL;
+            let _ = timeout(CHECK_INTERVAL, replica.raise_timestamp()).await;
+        }
     }
     Ok(())
 }
@@ -90,7 +102,8 @@ pub(super) async fn check_successor(
     Ok(())
 }
 
-async fn maybe_transfer(table: &FitnessTable, group: Group, reason: Reason) {
+/// Returns the group if it waits for the end of a voter's stall.
+async fn maybe_transfer(table: &FitnessTable, group: Group, reason: Reason) -> Option<GroupId> {
     let delay = group.apply_delay().latest.max(table.own(None).sync);
 
     // The last answers describe only the nodes. Without a better node, the replicas need not be asked.
@@ -112,8 +125,10 @@ async fn maybe_transfer(table: &FitnessTable, group: Group, reason: Reason) {
                 table.begin_rest(delay);
             }
         }
-        return;
+        return None;
     }
+
+    possible.iter().any(|voter| candidates.is_only_stalled(*voter)).then(|| group.id())
 }
 
 fn last_answers(table: &FitnessTable, group: &Group) -> Candidates {

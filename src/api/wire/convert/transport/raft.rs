@@ -303,6 +303,7 @@ pub fn fitness_out(fitness: Fitness) -> v1::ReadFitnessResponse {
         broken_links: fitness.broken_links,
         lasting_broken_links: fitness.lasting_broken_links,
         refuses_puts: fitness.refuses_puts,
+        late_nodes: fitness.late_nodes.into_iter().map(|node| node.0).collect(),
     }
 }
 
@@ -315,6 +316,7 @@ pub fn fitness_of(response: v1::ReadFitnessResponse) -> Fitness {
         broken_links: response.broken_links,
         lasting_broken_links: response.lasting_broken_links,
         refuses_puts: response.refuses_puts,
+        late_nodes: response.late_nodes.into_iter().map(NodeId).collect(),
     }
 }
 
