@@ -4203,6 +4203,10 @@ pub struct InspectResponse {
     /// The users that need a new token.
     #[prost(message, repeated, tag = "21")]
     pub expiring_tokens: ::prost::alloc::vec::Vec<ExpiringToken>,
+    /// How often in the last 5 minutes other nodes have replaced it as a leader through elections. Elections at the same time
+    /// count once.
+    #[prost(uint32, tag = "22")]
+    pub times_deposed: u32,
 }
 /// Begins a rewrite of a node's engine, or asks for its result.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

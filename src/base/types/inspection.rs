@@ -53,6 +53,8 @@ pub struct Inspection {
     pub standby_behind: Option<Duration>,
     /// Groups with fewer working voters than their rule requires. 0 unless the node leads placement.
     pub groups_lacking_replicas: u64,
+    /// How often in the last 5 minutes elections have replaced it as a leader. Elections at the same time count once.
+    pub times_deposed: u32,
     pub totals: NodeTotals,
     /// The requests to its replicas, the busiest shard first.
     pub shards: Vec<(ShardId, KeySample)>,

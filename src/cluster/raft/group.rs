@@ -33,6 +33,7 @@ use quorate_storage::wal::ReplicaLog;
 
 use crate::raft::backlog::portion_bytes;
 use crate::raft::config::{Command, Metrics, Options, Raft, TypeConfig};
+use crate::raft::depositions::Depositions;
 use crate::raft::distance::Distance;
 use crate::raft::elections::ElectionPermit;
 use crate::raft::heartbeats::LeaderMessages;
@@ -150,6 +151,7 @@ pub(super) struct Inner {
     pub(super) overdue_transfer_term: AtomicU64,
     /// The origin of the times in `heartbeats`.
     pub(super) opened: Instant,
+    pub(super) depositions: Mutex<Depositions>,
     last_permit: Mutex<Option<ElectionPermit>>,
     heartbeats: Mutex<Heartbeats>,
     leader_messages: Mutex<LeaderMessages>,
@@ -224,6 +226,7 @@ impl Group {
             transfer_term: AtomicU64::new(0),
             overdue_transfer_term: AtomicU64::new(0),
             opened: Instant::now(),
+            depositions: Mutex::default(),
             last_permit: Mutex::default(),
             heartbeats: Mutex::default(),
             leader_messages: Mutex::new(LeaderMessages::new()),

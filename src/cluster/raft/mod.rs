@@ -40,6 +40,7 @@
 //! of their list (`lists.rs`).
 
 mod apply_delay;
+mod depositions;
 mod distance;
 mod last_change;
 mod quiet;
@@ -76,6 +77,7 @@ pub use apply_delay::{ApplyDelay, DELAY_VALID_FOR, LATE_FROM};
 pub use config::Options;
 #[doc(hidden)]
 pub use convert::is_membership;
+pub use depositions::times_deposed;
 pub use group::{Group, GroupView, Leadership, Opening};
 pub use heartbeats::send_heartbeats;
 pub use lists::HeardLists;

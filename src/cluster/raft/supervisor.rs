@@ -10,14 +10,22 @@ use tokio::time::Instant;
 use tracing::{error, info, warn};
 
 use quorate_api::error::Result;
+use quorate_base::env::sync::Locked;
 use quorate_base::telemetry::metrics;
 
 use crate::raft::config::{Metrics, TypeConfig};
-use crate::raft::group::{Inner, Instance, Leadership, locate_in, start};
+use crate::raft::group::{Group, Inner, Instance, Leadership, locate_in, start};
 
 /// How often a group is reopened within [`REOPEN_WINDOW`] before it is marked as failed.
 const REOPENS_MAX: usize = 3;
 const REOPEN_WINDOW: Duration = Duration::from_secs(600);
+
+impl Group {
+    /// How long ago recent elections have replaced this replica as the leader. Transfers do not count.
+    pub fn deposition_ages(&self) -> Vec<Duration> {
+        self.inner.depositions.locked().ages(self.inner.opened.elapsed())
+    }
+}
 
 impl Inner {
     /// The term and its leader.
@@ -68,6 +76,7 @@ impl Inner {
                 Ok(seen) => seen,
                 Err(fatal) => return fatal.to_string(),
             };
+            let before = *self.leadership.borrow();
             let has_changed = self.leadership.send_if_modified(|known| {
                 let changed = *known != leadership;
                 *known = leadership;
@@ -78,6 +87,9 @@ impl Inner {
                 self.hosted.last_change.record();
                 metrics::leader_changed();
                 info!(group = %self.group, replica = %self.replica, term, %leadership, "leadership changed");
+            }
+            if has_changed && matches!(before, Leadership::Leading { term } if !self.is_transferring(term)) {
+                self.depositions.locked().record(self.opened.elapsed());
             }
             if has_changed && matches!(leadership, Leadership::Leading { .. }) {
                 // A new leader may serve reads once a majority has answered. This fails only when the core

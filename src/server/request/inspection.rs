@@ -19,6 +19,7 @@ use quorate_base::types::node::DiskSpace;
 use quorate_base::types::rights::{KeyAccess, Rights};
 use quorate_base::types::{Key, ShardId, Timestamp};
 use quorate_cluster::node::replicas::replica::Replica;
+use quorate_cluster::raft::{Group, times_deposed};
 
 use crate::host::Host;
 use crate::request::context::Context;
@@ -61,6 +62,8 @@ async fn inspect_here(host: &Host, shard: Option<ShardId>) -> Inspection {
     inspection.certificate_left_s = latest::certificate_left_s();
     inspection.expiring_tokens = host.access.expiring_tokens();
     inspection.groups_lacking_replicas = latest::groups_lacking_replicas();
+    inspection.times_deposed =
+        times_deposed(host.registry.groups().iter().flat_map(Group::deposition_ages).collect());
     inspection.shards = busiest(replicas, shard);
     inspection.failed_conditions = host.conditions.failed().recent();
     inspection.slowed_callers = host.fair_use.slowed_callers();

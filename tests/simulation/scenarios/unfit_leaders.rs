@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate::client::kv::WriteOptions;
 use quorate::client::{Admin, Kv};
-use quorate::raft::Group;
+use quorate::raft::{Group, times_deposed};
 use quorate::types::node::Duty;
 use quorate::types::overview::Arrangement;
 use quorate::types::recovery::RecoveryRequest;
@@ -75,6 +75,24 @@ fn the_only_node_with_all_links_leads_again_after_its_stalls_although_no_client_
             timeout(Duration::from_secs(20), leads).await.expect("the node with all links leads");
             sleep(Duration::from_secs(20)).await;
         }
+    });
+}
+
+#[test]
+fn only_elections_count_as_depositions() {
+    simulated(async |cluster| {
+        let (_, admin) = with_known_leader(cluster).await;
+        for _ in 0..3 {
+            let_lead(cluster, &admin, "a", NODES[1]).await;
+            let_lead(cluster, &admin, "a", LEADER).await;
+            cluster.pause(LEADER, true);
+            sleep(Duration::from_secs(2)).await;
+            cluster.pause(LEADER, false);
+            sleep(Duration::from_secs(5)).await;
+        }
+
+        let times_of = |node| times_deposed(group_at(cluster, node).deposition_ages());
+        assert_eq!(NODES.map(times_of), [3, 0, 0]);
     });
 }
 

@@ -48,6 +48,7 @@ pub fn inspection_out(inspection: Inspection) -> v1::InspectResponse {
         backup_age_ms: millis(inspection.backup_age),
         standby_behind_ms: millis(inspection.standby_behind),
         groups_lacking_replicas: inspection.groups_lacking_replicas,
+        times_deposed: inspection.times_deposed,
         conditional_writes: inspection.totals.conditional_writes,
         failed_conditions: inspection.totals.failed_conditions,
         disk_reads: inspection.totals.disk_reads,
@@ -77,6 +78,7 @@ pub fn inspection_of(message: v1::InspectResponse) -> Result<Inspection> {
     inspection.backup_age = message.backup_age_ms.map(Duration::from_millis);
     inspection.standby_behind = message.standby_behind_ms.map(Duration::from_millis);
     inspection.groups_lacking_replicas = message.groups_lacking_replicas;
+    inspection.times_deposed = message.times_deposed;
     let shards = message.shards.into_iter().map(|sample| Ok((ShardId(sample.shard), decode_sample(sample)?)));
     inspection.shards = shards.collect::<Result<_>>()?;
     inspection.failed_conditions = decode_sample(message.failed_condition_keys.unwrap_or_default())?;

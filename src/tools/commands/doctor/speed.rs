@@ -15,12 +15,15 @@ use crate::commands::doctor::observations::{Observations, Round, Span};
 const READ_TIME_MAX: Duration = Duration::from_millis(1);
 /// A node leaves heartbeats unanswered after a second, and an election follows.
 const SYNC_TIME_MAX: Duration = Duration::from_secs(2);
+/// One or two elections can have any cause.
+const TIMES_DEPOSED_MIN: u32 = 3;
 /// Fewer requests per second show nothing about the speed of a cluster.
 pub(super) const REQUESTS_MIN: u64 = 10;
 
 pub(super) fn findings(seen: &Observations) -> Vec<Finding> {
     let mut findings = stalled_disks(seen).map_or_else(|| slow_disks(seen), |stalled| vec![stalled]);
     findings.extend(slow_links(seen));
+    findings.extend(unstable_leaders(seen));
     findings.extend(lagging_replicas(seen));
     findings.extend(seen.spans().iter().filter_map(|(node, span)| slow_reads(seen, *node, span)));
     findings
@@ -118,6 +121,28 @@ fn slow_links(seen: &Observations) -> Vec<Finding> {
         })
     });
     slow.collect()
+}
+
+/// Short stalls pass between two rounds, but each costs the node its leaderships.
+fn unstable_leaders(seen: &Observations) -> Vec<Finding> {
+    let inspections = seen.recent().iter().flat_map(|round| &round.inspections);
+    let times: BTreeMap<NodeId, u32> = inspections.map(|(node, it)| (*node, it.times_deposed)).collect();
+
+    let unstable = times.into_iter().filter(|(_, times)| *times >= TIMES_DEPOSED_MIN);
+    let findings = unstable.map(|(node, times)| Finding {
+        kind: Kind::UnstableLeader,
+        nodes: vec![node],
+        summary: format!("{} repeatedly loses its leaderships, and writes wait each time.", seen.name(node)),
+        evidence: format!(
+            "In the last 5 minutes, other nodes have missed it and elected new leaders {times} times. {}.",
+            seen.leaders_on(node)
+        ),
+        next_step: format!(
+            "Check its network, disk and processors for short stalls. `quorate node drain {}` keeps leaders off it.",
+            seen.members.arguments(&[node])
+        ),
+    });
+    findings.collect()
 }
 
 /// The entries that a replica has not applied, and those that its leader keeps.

@@ -169,6 +169,14 @@ impl Round {
 }
 
 #[test]
+fn a_node_that_elections_have_deposed_three_times_is_named() {
+    assert_eq!(output(|round, _| round.on(2).times_deposed = 2), HEALTHY);
+
+    let text = output(|round, _| round.on(2).times_deposed = 3);
+    assert!(text.contains("beta") && text.contains("repeatedly loses its leaderships"), "{text}");
+}
+
+#[test]
 fn peaks_elections_and_a_node_behind_a_tunnel_are_no_findings() {
     assert_eq!(output(|_, _| {}), HEALTHY);
     let peak = |round: &mut Round, number| {
