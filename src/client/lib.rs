@@ -44,6 +44,7 @@ pub mod attempts;
 mod patience;
 mod permits;
 mod probes;
+mod search;
 pub mod shards;
 pub mod routes;
 pub mod batch_read;

@@ -52,6 +52,15 @@ impl Patience {
     }
 }
 
+/// Whether an attempt that has failed after the time `took` shows that its node may be silent.
+pub(super) fn is_silence(address: &str, error: &Error, took: Duration) -> bool {
+    let has_no_answer = match error {
+        Error::Unavailable { what, .. } => what == address,
+        error => matches!(error, Error::Timeout { .. } | Error::Unknown { .. }),
+    };
+    has_no_answer && took >= SILENCE_MIN
+}
+
 /// Bytes of the keys and values of a write; 0 for other requests.
 pub(super) fn written_bytes(request: &Request) -> usize {
     match request {

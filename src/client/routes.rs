@@ -91,6 +91,12 @@ impl Routes {
         self.entry()
     }
 
+    /// Makes a known address the entry node.
+    pub(super) fn enter_at(&mut self, address: &str) {
+        self.current = self.candidates().iter().position(|known| known == address).unwrap_or(self.current);
+        self.reached(address);
+    }
+
     /// The given addresses that are preferred to the entry node, if it is time to check them.
     pub(super) fn take_endpoints_to_check(&mut self, now_ms: u64) -> Option<Vec<String>> {
         if self.current == self.first {
@@ -300,6 +306,13 @@ impl Routes {
             address.to_string(),
             Avoided { failures: failures + 1, until_ms: now_ms + wait.min(AVOID_MS_MAX) },
         );
+    }
+
+    /// For a silent node. Each request to it would cost a timeout, and its groups elect other leaders.
+    pub(super) fn forget_leaders_at(&mut self, address: &str) {
+        for known in self.leaders.values_mut() {
+            known.leader.take_if(|leader| self.learned.get(leader).is_some_and(|known| known == address));
+        }
     }
 
     /// Records that `address` has responded.

@@ -159,6 +159,11 @@ impl Channel for GrpcChannel {
         Arc::new(Remote(Target::Address(peer)))
     }
 
+    fn address_once(&self, address: &str) -> Arc<dyn Service> {
+        let peer = Peer::new(address, address.to_owned(), None, &self.shared);
+        Arc::new(Remote(Target::Address(Arc::new(peer))))
+    }
+
     fn learn(&self, member: Member) {
         let mut nodes = self.shared.nodes.write().unwrap_or_else(PoisonError::into_inner);
         if let (Owner::Node(identity), true) = (&self.shared.owner, member.is_removed()) {

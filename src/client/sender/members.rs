@@ -8,7 +8,6 @@ use futures::future::join_all;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use quorate_api::error::Result;
 use quorate_api::wire::request::{AdminRequest, NodeStatus, StatusQuery};
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::spawn;
@@ -59,22 +58,12 @@ impl Sender {
         }
     }
 
-    /// Asks the entry node, and then the other nodes of its cluster until a ready one answers. Others may be cut off.
+    /// Asks the entry node, or else a ready node of its cluster. Others may be cut off.
     async fn learn_members(&self) -> Option<NodeStatus> {
         let entry = self.with_routes(|routes| routes.entry());
-        let others = self.addresses().into_iter().filter(|address| *address != entry);
-        let mut sender = self.clone();
-        for address in [entry.clone()].into_iter().chain(others) {
-            match sender.status_at(&address).await {
-                Ok(status) if status.ready => return Some(status),
-                Ok(_) | Err(_) => sender = self.of_known_cluster(),
-            }
+        match self.ask(&entry, AdminRequest::status(StatusQuery::default()), self.options.attempt).await {
+            Ok(status) if status.ready => Some(*status),
+            Ok(_) | Err(_) => self.search(&entry).await?.status,
         }
-        None
-    }
-
-    /// Makes one attempt, and learns from the answer.
-    pub(super) async fn status_at(&self, address: &str) -> Result<NodeStatus> {
-        Ok(*self.ask(address, AdminRequest::status(StatusQuery::default()), self.options.attempt).await?)
     }
 }

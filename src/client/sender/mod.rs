@@ -1,11 +1,12 @@
 //! Sends a request to one node after another, with the same id, until there is a final result or the deadline
 //! has passed. This file has the loop, and [`retry`] decides whether and when it continues. `routing.rs` selects the
-//! node, and `attempt.rs` calls it. `members.rs` and `one_cluster.rs` handle a cluster that changes or is replaced.
+//! node, and `attempt.rs` calls it. `search_driver.rs` replaces a silent node. `members.rs` and `one_cluster.rs` handle a cluster that changes or is replaced.
 
 mod attempt;
 mod members;
 mod one_cluster;
 mod routing;
+mod search_driver;
 
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -19,7 +20,7 @@ use quorate_base::types::{ClusterId, KeyRange, RequestId};
 
 use crate::attempts::Attempts;
 use crate::ids::RequestIds;
-use crate::patience::Patience;
+use crate::patience::{Patience, is_silence};
 use crate::permits::Permits;
 use crate::probes::{Probe, Probes};
 use crate::retry;
@@ -27,6 +28,7 @@ use crate::retry::{AttemptState, Next};
 use crate::routes::Routes;
 use members::MemberFollower;
 use routing::{Lookups, RouteSource, is_about_placement};
+use search_driver::LastSearch;
 
 /// Attempts for which a rejected request id is replaced. A rejection contains the cluster's time, so the next
 /// id is usually right. But leaders whose clocks differ by hours could reject the ids alternately.
@@ -69,6 +71,7 @@ pub struct Sender {
     /// a client with a single request never asks.
     route_source: Arc<Mutex<Option<RouteSource>>>,
     lookups: Arc<Lookups>,
+    last_search: Arc<LastSearch>,
     probes: Arc<Probes>,
     permits: Arc<Permits>,
     /// Separate, so that watches never take the permits of other requests.
@@ -101,6 +104,7 @@ impl Sender {
             routes: Arc::new(Mutex::new(routes)),
             route_source: Arc::default(),
             lookups: Arc::default(),
+            last_search: Arc::default(),
             probes: Arc::default(),
             permits: Arc::default(),
             watch_permits: Arc::default(),
@@ -201,6 +205,7 @@ impl Sender {
         let mut tried_since_wait = 0;
         let mut may_be_applied = false;
         let mut previous_error = None;
+        let mut first_failure = None;
         let mut failures = Attempts::new(deadline);
         let mut patience = Patience::new(self.options.attempt, &request);
         loop {
@@ -244,12 +249,20 @@ impl Sender {
                 continue;
             }
 
+            let found = if is_silence(&address, &error, outcome.took) {
+                Box::pin(self.replace_silent(&address, Instant::now() - outcome.took, end)).await
+            } else {
+                None
+            };
+
+            let retries_end =
+                self.retries_end(&request, *first_failure.get_or_insert_with(Instant::now), end);
             let address_count = self.with_routes(|routes| routes.count());
             patience.note(&address, &error, outcome.took, address_count);
             let state = AttemptState {
                 attempts,
                 untried: tried_since_wait < address_count,
-                left: end.saturating_duration_since(Instant::now()),
+                left: retries_end.saturating_duration_since(Instant::now()),
                 jitter: self.ids.jitter(),
             };
 
@@ -264,7 +277,7 @@ impl Sender {
             }
 
             let Next::Again { target, after } =
-                self.next_attempt((&address, &request, &error), state, end, &mut probe).await
+                self.next_attempt((&address, &request, &error), state, retries_end, &mut probe).await
             else {
                 return Err(failures.explain(match write_id {
                     Some(id) => retry::final_error(error, id, may_be_applied),
@@ -277,7 +290,20 @@ impl Sender {
                 sleep(after).await;
                 tried_since_wait = 0;
             }
-            address = self.resolve(target, &address, &request).await;
+            address = match found {
+                Some(found) => found,
+                None => self.resolve(target, &address, &request).await,
+            };
+        }
+    }
+
+    /// When a request is no longer repeated. The long wait of a watch does not count as time for retries, since the watch must
+    /// learn of an outage. It repeats the request itself.
+    fn retries_end(&self, request: &Request, first_failure: Instant, end: Instant) -> Instant {
+        if request.wait() > self.options.attempt {
+            end.min(first_failure + self.options.attempt)
+        } else {
+            end
         }
     }
 

@@ -30,11 +30,6 @@ impl Sender {
         Ok(())
     }
 
-    /// A clone whose requests only the cluster of its routes accepts.
-    pub(super) fn of_known_cluster(&self) -> Sender {
-        self.of_cluster(self.known_cluster())
-    }
-
     pub(super) async fn send_to_only_cluster(
         &self,
         only: &OnceLock<ClusterId>,
@@ -66,7 +61,7 @@ impl Sender {
         }
     }
 
-    fn known_cluster(&self) -> Option<ClusterId> {
+    pub(super) fn known_cluster(&self) -> Option<ClusterId> {
         self.options.cluster.or_else(|| self.with_routes(|routes| routes.cluster()))
     }
 

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use quorate_api::error::Error;
 use quorate_api::wire::request::{
-    AdminRequest, AdminResponse, Request, Response, RoutingRequest, StatusQuery,
+    AdminRequest, AdminResponse, NodeStatus, Request, Response, RoutingRequest, StatusQuery,
 };
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::spawn;
@@ -75,11 +75,13 @@ impl Sender {
     /// The configured endpoints decide which cluster is meant. But a client does not leave one of them for another cluster,
     /// which may be the source of a promoted standby.
     pub(super) async fn return_if_ready(self, endpoint: String) {
-        if self.is_ready(&endpoint, self.options.attempt).await != Ok(true) {
+        if self.channel.address_once(&endpoint).is_ready(self.options.attempt).await != Ok(true) {
             return;
         }
+
+        let is_known = |status: NodeStatus| self.known_cluster().is_none_or(|known| known == status.cluster);
         if !self.with_routes(|routes| routes.is_at_given())
-            || self.of_known_cluster().status_at(&endpoint).await.is_ok()
+            || self.status_once(&endpoint).await.is_ok_and(is_known)
         {
             self.with_routes(|routes| routes.return_to(&endpoint));
         }

@@ -12,6 +12,7 @@ mod levels;
 mod promises;
 mod ranges;
 mod read_replicas;
+mod silent_nodes;
 mod steps;
 mod time_limits;
 mod unfit_leaders;

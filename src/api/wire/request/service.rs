@@ -99,6 +99,11 @@ pub trait Channel: Send + Sync + 'static {
     /// The node that listens at `host:port`. For callers that do not know the node's id.
     fn address(&self, address: &str) -> Arc<dyn Service>;
 
+    /// Like [`Channel::address`], with connections that are closed when the result is dropped.
+    fn address_once(&self, address: &str) -> Arc<dyn Service> {
+        self.address(address)
+    }
+
     /// Stores the current addresses of a node.
     fn learn(&self, member: Member);
 

@@ -53,14 +53,27 @@ pub(super) struct AnnouncedChannel {
     pub(super) silence: Arc<Silence>,
 }
 
+impl AnnouncedChannel {
+    fn observed(&self, service: Arc<dyn Service>, address: &str) -> Arc<dyn Service> {
+        Arc::new(AnnouncedService {
+            service,
+            address: address.to_owned(),
+            silence: Arc::clone(&self.silence),
+        })
+    }
+}
+
 impl Channel for AnnouncedChannel {
     fn node(&self, id: NodeId) -> Arc<dyn Service> {
         self.channel.node(id)
     }
 
     fn address(&self, address: &str) -> Arc<dyn Service> {
-        let (service, silence) = (self.channel.address(address), Arc::clone(&self.silence));
-        Arc::new(AnnouncedService { service, address: address.to_owned(), silence })
+        self.observed(self.channel.address(address), address)
+    }
+
+    fn address_once(&self, address: &str) -> Arc<dyn Service> {
+        self.observed(self.channel.address_once(address), address)
     }
 
     fn learn(&self, member: Member) {
