@@ -258,6 +258,7 @@ impl Kv {
                 after: None,
                 wait: Duration::ZERO,
                 age_max: watch::PROGRESS_DEFAULT,
+                bytes_max: WatchShard::BYTES_MAX,
             };
             let shard = self
                 .sender

@@ -1,10 +1,10 @@
 //! Follows the changes of keys in all shards.
 //!
 //! A watch consists of parts of the key space, at first one for each shard. Each part has its own timestamp, up to which
-//! all its versions were returned, and reads on from there, at any replica. So shards do not wait for each other. After a
+//! all its versions were received, and reads on from there, at any replica. So new changes do not wait for other shards. After a
 //! failure, a split or a merge, no version is missing or returned again.
 //!
-//! A watch starts in `kv.rs`, and sends its requests through a [`Source`]. Each part takes these steps:
+//! A watch starts in `kv.rs`, and sends its requests through a [`Source`]. Each part (`watch/part.rs`) takes these steps:
 //!
 //! 1. It asks where its shard ends. The keys beyond become a new part.
 //! 2. It asks the leader for a timestamp at which to begin.
@@ -21,8 +21,14 @@
 //!   it would cover versions that the part has never read, and a watch that continues there would return older changes.
 //! - **A watch from now on returns nothing until all parts have begun.** Otherwise a write could follow a returned change
 //!   and still be before the beginning of its part.
+//! - **A watch that returns changes also moves its resolved timestamp, however slow its reader is.** So it returns the changes
+//!   that it has missed in the order of their versions (`watch/backlog.rs`), and waits briefly for a part that is further behind.
+//!   Requests run in tasks, and do not depend on the reader.
 //!
 //! Clients and nodes use the same loop: a node runs it for clients that are not written in Rust.
+
+mod backlog;
+mod part;
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -32,19 +38,22 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt, StreamExt, stream};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
 
 use quorate_api::error::{Advice, Error, Result};
-use quorate_api::wire::request::{KeyRequest, KeyResponse, Page};
+use quorate_api::wire::request::{KeyRequest, KeyResponse};
+use quorate_base::env::tasks::spawn;
 use quorate_base::injected::is_injected;
-use quorate_base::types::read::{ConsistentSnapshot, Scan, WatchShard, WatchStart, WatchedShard};
-use quorate_base::types::request::{KeyVersion, ReadKind};
+use quorate_base::types::read::{WatchShard, WatchStart};
+use quorate_base::types::request::KeyVersion;
 use quorate_base::types::{Key, KeyRange, Timestamp};
+
+use backlog::{Backlog, Taken};
+use part::{Part, PartState, PartUpdate, Reader, ScanCursor};
 
 /// How often [`WatchBatch::resolved`] rises by default if some shards have no writes.
 pub const PROGRESS_DEFAULT: Duration = Duration::from_secs(60);
-/// Longest wait of a node for a version. After that, the request is sent again.
-const WAIT_MAX: Duration = Duration::from_secs(20);
 /// How long a part retries after transient errors before it reports one.
 const REPORT_ERROR_AFTER: Duration = Duration::from_secs(10);
 /// Shortest wait of a node for a version, while the resolved timestamp is needed soon.
@@ -52,11 +61,14 @@ const WAIT_MIN: Duration = Duration::from_millis(20);
 /// The lowest [`WatchShard::age_max`] that nodes accept.
 const AGE_MIN: Duration = Duration::from_millis(100);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// The current keys of a shard are read at one timestamp for at most this time, because the history of the
-/// shard must still reach back to that timestamp afterwards.
-const SNAPSHOT_MAX: Duration = Duration::from_secs(60);
-const PAGE_KEYS: u32 = 1_000;
-const PAGE_BYTES: u32 = 1024 * 1024;
+/// Longest wait of a node after a failure. Only an answer shows that the outage has ended.
+const WAIT_AFTER_FAILURE: Duration = Duration::from_secs(1);
+/// How long missed changes wait for a part that is further behind. A shard without a majority delays them once by this time.
+const ORDER_WAIT_MAX: Duration = Duration::from_secs(2);
+/// The size of one page of each part together.
+const PAGES_BYTES: usize = 4 * 1024 * 1024;
+/// With smaller pages, a watch would spend its time on requests.
+const PAGE_BYTES_MIN: usize = 16 * 1024;
 
 /// Which changes are followed.
 #[derive(Debug, Clone)]
@@ -124,31 +136,13 @@ pub fn start_resolving(
     options: WatchOptions,
     resolve: Resolve,
 ) -> BoxStream<'static, Result<WatchBatch>> {
-    let mut watch = Watch {
-        source: source.for_one_watch().unwrap_or(source),
-        progress: options.progress,
-        resolve,
-        in_flight: FuturesUnordered::new(),
-        parts: BTreeMap::new(),
-        last_number: 0,
-        held: (options.start == WatchStart::Now).then(Vec::new),
-        start: Timestamp::ZERO,
-        highest: Timestamp::ZERO,
-        goal: Some(Goal::now(Timestamp::ZERO)),
-        resolved: Timestamp::ZERO,
-        last_progress: None,
-    };
+    let source = source.for_one_watch().unwrap_or(source);
 
-    for range in disjoint(options.ranges) {
-        let state = match options.start {
-            WatchStart::Current => PartState::Scan(ScanCursor::starting_at(Key::new(), false)),
-            WatchStart::Now => PartState::first(&range, Timestamp::MAX),
-            WatchStart::After(after) => PartState::first(&range, after),
-        };
-        watch.start_request(Part { range, keys: KeyRange::ALL, state, failing_since: None }, Duration::ZERO);
-    }
-
-    stream::unfold(watch, |mut watch| async { Some((watch.next().await?, watch)) }).boxed()
+    // Requests need a runtime, so the first ones are sent when the stream is first polled.
+    let watch = stream::once(async move { Watch::start(source, options, resolve) });
+    watch
+        .flat_map(|watch| stream::unfold(watch, |mut watch| async { Some((watch.next().await?, watch)) }))
+        .boxed()
 }
 
 /// Merges overlapping ranges and drops empty ones, so that no key is watched twice.
@@ -168,65 +162,6 @@ fn disjoint(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
     disjoint
 }
 
-/// A part of the key space.
-#[derive(Debug, Clone)]
-struct Part {
-    /// The watched range to which it belongs.
-    range: KeyRange,
-    /// See [`WatchShard::part`].
-    keys: KeyRange,
-    state: PartState,
-    /// The time of the first failure since the last success or reported error. Further pages of one snapshot do not count
-    /// as a success.
-    failing_since: Option<Instant>,
-}
-
-/// What the next request of a part does.
-#[derive(Debug, Clone)]
-enum PartState {
-    /// Asks where the shard ends, which needs no leader. So a shard without a leader does not delay the next shards.
-    /// The timestamp is passed on to [`PartState::Begin`].
-    Divide(Timestamp),
-    /// Asks for a confirmed timestamp. The part begins there, or at this one if that is lower.
-    Begin(Timestamp),
-    /// Reads the current keys.
-    Scan(ScanCursor),
-    /// Begins after this timestamp. It is not returned as resolved: in an idle shard, the next write removes its history.
-    Begun(Timestamp),
-    /// All versions up to this timestamp were returned.
-    Follow(Timestamp),
-}
-
-impl PartState {
-    /// The state of a new part that begins at `latest` or earlier. A single key cannot span shards.
-    fn first(range: &KeyRange, latest: Timestamp) -> PartState {
-        if range.is_of_key() { PartState::Begin(latest) } else { PartState::Divide(latest) }
-    }
-
-    fn resolved(&self) -> Option<Timestamp> {
-        match self {
-            PartState::Follow(at) => Some(*at),
-            PartState::Divide(_) | PartState::Begin(_) | PartState::Scan(_) | PartState::Begun(_) => None,
-        }
-    }
-}
-
-/// How far the current keys of a part were read.
-#[derive(Debug, Clone)]
-struct ScanCursor {
-    next: Key,
-    /// The snapshot that the scan continues, and the time at which its first page was requested.
-    snapshot: Option<(ConsistentSnapshot, Instant)>,
-    /// The scan returns buckets instead of ordered keys.
-    is_hash: bool,
-}
-
-impl ScanCursor {
-    fn starting_at(next: Key, is_hash: bool) -> ScanCursor {
-        ScanCursor { next, snapshot: None, is_hash }
-    }
-}
-
 /// A timestamp that all parts should reach soon.
 #[derive(Debug, Clone, Copy)]
 struct Goal {
@@ -240,25 +175,33 @@ impl Goal {
     }
 }
 
-/// The result of one request of a part.
-struct PartUpdate {
-    changes: Vec<KeyVersion>,
-    /// The parts that replace the part that sent the request.
-    parts: Vec<Part>,
+/// The end of a request.
+struct Answer {
+    /// The number of its part.
+    number: u64,
+    update: Result<PartUpdate>,
+    /// The reader may look at it much later.
+    at: Instant,
 }
 
 struct Watch {
     source: Arc<dyn Source>,
     progress: Duration,
     resolve: Resolve,
-    /// One request for each of the `parts`, with its number.
-    in_flight: FuturesUnordered<BoxFuture<'static, (u64, Result<PartUpdate>)>>,
+    /// One request for each of the `parts`.
+    in_flight: FuturesUnordered<BoxFuture<'static, Answer>>,
     parts: BTreeMap<u64, Part>,
     last_number: u64,
     /// The parts that have begun and wait for the others. `None`: parts do not wait.
     held: Option<Vec<Part>>,
+    /// It has the parts that wait for the reader.
+    backlog: Backlog<Part>,
     /// The highest timestamp at which a part has begun.
     start: Timestamp,
+    /// The changes up to this timestamp were made before the watch began. `None` unless it continues an earlier watch.
+    missed_up_to: Option<Timestamp>,
+    /// Since when missed changes wait for a part that is further behind.
+    blocked_since: Option<Instant>,
     /// The highest version that was returned.
     highest: Timestamp,
     goal: Option<Goal>,
@@ -269,28 +212,138 @@ struct Watch {
 }
 
 impl Watch {
+    fn start(source: Arc<dyn Source>, options: WatchOptions, resolve: Resolve) -> Watch {
+        let mut watch = Watch {
+            source,
+            progress: options.progress,
+            resolve,
+            in_flight: FuturesUnordered::new(),
+            parts: BTreeMap::new(),
+            last_number: 0,
+            held: (options.start == WatchStart::Now).then(Vec::new),
+            backlog: Backlog::new(),
+            start: Timestamp::ZERO,
+            missed_up_to: matches!(options.start, WatchStart::After(_)).then_some(Timestamp::ZERO),
+            blocked_since: None,
+            highest: Timestamp::ZERO,
+            goal: Some(Goal::now(Timestamp::ZERO)),
+            resolved: Timestamp::ZERO,
+            last_progress: None,
+        };
+
+        for range in disjoint(options.ranges) {
+            let state = match options.start {
+                WatchStart::Current => PartState::Scan(ScanCursor::starting_at(Key::new(), false)),
+                WatchStart::Now => PartState::first(&range, Timestamp::MAX),
+                WatchStart::After(after) => PartState::first(&range, after),
+            };
+            let part = Part { range, keys: KeyRange::ALL, state, failing_since: None };
+            watch.start_request(part, Duration::ZERO);
+        }
+        watch
+    }
+
     /// Waits for the next batch. `None` after a permanent error.
     async fn next(&mut self) -> Option<Result<WatchBatch>> {
+        let mut awaited = None;
         loop {
-            let (number, update) = self.in_flight.next().await?;
-            let part = self.parts.remove(&number).expect("each request belongs to a part");
-            let PartUpdate { changes, parts } = match update {
-                Ok(update) => update,
-                Err(error) => match self.handle_failure(part, error) {
-                    Some(error) => return Some(Err(error)),
-                    None => continue,
-                },
+            let mut changes = match self.receive_all(awaited.take()) {
+                Ok(scanned) => scanned,
+                Err(error) => return Some(Err(error)),
             };
+            changes.append(&mut self.take_changes());
 
-            self.add(parts);
             self.highest = changes.iter().map(|change| change.version).fold(self.highest, Timestamp::max);
             let resolved = self.newly_resolved(!changes.is_empty());
             self.maybe_hurry();
-
             if !changes.is_empty() || resolved.is_some() {
                 return Some(Ok(WatchBatch { changes, resolved }));
             }
+
+            awaited = match self.blocked_since.filter(|_| self.backlog.first().is_some()) {
+                Some(since) => timeout_at(since + ORDER_WAIT_MAX, self.in_flight.next()).await.ok().flatten(),
+                None => Some(self.in_flight.next().await?),
+            };
         }
+    }
+
+    /// Handles the answers that have arrived. Stops after a page of the current keys, and returns it.
+    fn receive_all(&mut self, mut awaited: Option<Answer>) -> Result<Vec<KeyVersion>> {
+        for _ in 0..self.parts.len() {
+            let Some(answer) = awaited.take().or_else(|| self.in_flight.next().now_or_never().flatten())
+            else {
+                break;
+            };
+            let scanned = self.receive(answer)?;
+            if !scanned.is_empty() {
+                return Ok(scanned);
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Returns the current keys of the answer. Its changes go to the backlog.
+    fn receive(&mut self, Answer { number, update, at }: Answer) -> Result<Vec<KeyVersion>> {
+        let part = self.parts.remove(&number).expect("each request belongs to a part");
+        let PartUpdate { mut changes, mut parts, confirmed } = match update {
+            Ok(update) => update,
+            Err(error) => return self.handle_failure(part, error, at).map(|()| Vec::new()),
+        };
+
+        self.missed_up_to = self.missed_up_to.map(|missed| missed.max(confirmed.unwrap_or_default()));
+        if matches!(part.state, PartState::Divide(_)) {
+            // The search for the shards advances, and may take long if there are many.
+            self.blocked_since = None;
+        }
+        if !changes.is_empty() && !matches!(part.state, PartState::Scan(_)) {
+            self.backlog.add(mem::take(&mut changes), parts.remove(0));
+        }
+
+        // An idle shard must not hold back the resolved timestamp of missed changes.
+        if let (Some(goal), Some(missed)) = (&mut self.goal, self.missed_up_to)
+            && self.backlog.first().is_some()
+        {
+            goal.at = goal.at.max(missed);
+        }
+
+        self.add(parts);
+        Ok(changes)
+    }
+
+    /// The next changes of the backlog; none while they wait for another part.
+    fn take_changes(&mut self) -> Vec<KeyVersion> {
+        let Some(first) = self.backlog.first() else {
+            return Vec::new();
+        };
+
+        let up_to = self.returnable_up_to(first);
+        let Taken { changes, resumed } = self.backlog.take(up_to);
+        for part in resumed {
+            self.start_request(part, Duration::ZERO);
+        }
+        changes
+    }
+
+    /// The highest version that may be returned now. `first` is the lowest one of the backlog.
+    fn returnable_up_to(&mut self, first: Timestamp) -> Timestamp {
+        let is_missed = self.missed_up_to.is_some_and(|missed| first <= missed);
+        if !is_missed || is_injected("missed-changes-unordered") {
+            return Timestamp::MAX;
+        }
+
+        if let Some(received) = self.received_up_to().filter(|received| *received >= first) {
+            self.blocked_since = None;
+            return received;
+        }
+
+        let blocked_for = self.blocked_since.get_or_insert_with(Instant::now).elapsed();
+        if blocked_for < ORDER_WAIT_MAX { Timestamp::ZERO } else { Timestamp::MAX }
+    }
+
+    /// The timestamp up to which all parts have received their changes. `None` if one has not received its first answer.
+    fn received_up_to(&self) -> Option<Timestamp> {
+        // `None` is the minimum.
+        self.parts.values().chain(self.backlog.paused()).map(|part| part.state.resolved()).min().flatten()
     }
 
     /// Sends the next request of each part, unless the part must wait until all others have begun.
@@ -324,13 +377,18 @@ impl Watch {
         let reader = self.reader_for(&part);
         self.parts.insert(number, part.clone());
 
-        let request = async move {
+        let request = AbortOnDropHandle::new(spawn(async move {
             if !pause.is_zero() {
                 sleep(pause).await;
             }
-            (number, reader.advance(&part).await)
+            Answer { number, update: reader.advance(&part).await, at: Instant::now() }
+        }));
+        let ended = move |error| Answer {
+            number,
+            update: Err(Error::Internal(format!("the task of a watch has ended: {error}"))),
+            at: Instant::now(),
         };
-        self.in_flight.push(request.boxed());
+        self.in_flight.push(request.map(move |answer| answer.unwrap_or_else(ended)).boxed());
     }
 
     /// While there is a goal, parts wait briefly, and parts below the goal ask for a recent timestamp. The waits grow,
@@ -338,15 +396,18 @@ impl Watch {
     fn reader_for(&self, part: &Part) -> Reader {
         let source = Arc::clone(&self.source);
         let progress = self.progress;
+        let wait_max = if part.failing_since.is_some() { progress.min(WAIT_AFTER_FAILURE) } else { progress };
+        let share = PAGES_BYTES / (self.parts.len() + self.backlog.pages() + 1);
+        let bytes_max = share.clamp(PAGE_BYTES_MIN, WatchShard::BYTES_MAX as usize) as u32;
         let Some(goal) = self.goal else {
-            return Reader { source, wait: progress, age_max: progress };
+            return Reader { source, wait: wait_max, age_max: progress, bytes_max };
         };
 
         let wait = (goal.since.elapsed() / 2).max(WAIT_MIN).min(progress);
         let target = goal.at.max(self.start);
         let is_behind = matches!(part.state, PartState::Begun(at) | PartState::Follow(at) if at < target);
         let age_max = if is_behind { wait.max(AGE_MIN) } else { progress };
-        Reader { source, wait, age_max }
+        Reader { source, wait: wait.min(wait_max), age_max, bytes_max }
     }
 
     /// Makes the returned changes the next goal, if they are to be resolved promptly. The waiting requests are sent again.
@@ -360,21 +421,23 @@ impl Watch {
         }
     }
 
-    /// Repeats the request of a part, or ends the watch. Returns the error if the caller must know it.
-    fn handle_failure(&mut self, part: Part, error: Error) -> Option<Error> {
+    /// Repeats the request of a part that has failed at this time, or ends the watch. Returns the error if the caller must know it.
+    fn handle_failure(&mut self, part: Part, error: Error, at: Instant) -> Result<()> {
         if matches!(error.advice(), Advice::Fix | Advice::Stop) {
             self.in_flight.clear();
-            return Some(error);
+            self.parts.clear();
+            self.backlog = Backlog::new();
+            return Err(error);
         }
 
-        let since = part.failing_since.unwrap_or_else(Instant::now);
-        if since.elapsed() < REPORT_ERROR_AFTER {
+        let since = part.failing_since.unwrap_or(at);
+        if at < since + REPORT_ERROR_AFTER {
             self.start_request(Part { failing_since: Some(since), ..part }, RETRY_PAUSE);
-            return None;
+            return Ok(());
         }
 
         self.start_request(Part { failing_since: None, ..part }, RETRY_PAUSE);
-        Some(error)
+        Err(error)
     }
 
     /// The timestamp up to which all parts are complete, if it has risen. Without changes or a goal, it is returned from time
@@ -385,8 +448,9 @@ impl Watch {
             return None;
         }
 
-        // `None` is the minimum, so one part without a resolved timestamp holds back the whole watch.
-        let resolved = self.parts.values().map(|part| part.state.resolved()).min().flatten()?;
+        let before_backlog =
+            self.backlog.first().map_or(Timestamp::MAX, |first| Timestamp(first.0.saturating_sub(1)));
+        let resolved = self.received_up_to()?.min(before_backlog);
         if resolved <= self.resolved || resolved < self.start {
             return None;
         }
@@ -397,113 +461,6 @@ impl Watch {
         self.resolved = resolved;
         self.last_progress = Some(Instant::now());
         Some(resolved)
-    }
-}
-
-/// Sends one request for one part.
-struct Reader {
-    source: Arc<dyn Source>,
-    /// See [`WatchShard::wait`].
-    wait: Duration,
-    /// See [`WatchShard::age_max`].
-    age_max: Duration,
-}
-
-impl Reader {
-    async fn advance(&self, part: &Part) -> Result<PartUpdate> {
-        let (after, wait) = match &part.state {
-            PartState::Scan(cursor) => return self.scan(part, cursor).await,
-            PartState::Divide(_) => (Some(Timestamp::MAX), Duration::ZERO),
-            PartState::Begin(_) => (None, Duration::ZERO),
-            PartState::Begun(after) => (Some(*after), Duration::ZERO),
-            PartState::Follow(after) => (Some(*after), self.wait.min(WAIT_MAX)),
-        };
-
-        let follow = WatchShard {
-            range: part.range.clone(),
-            part: part.keys.clone(),
-            after,
-            wait,
-            age_max: self.age_max,
-        };
-        let (request, answer_of) = KeyRequest::watch_shard(follow).split();
-        let WatchedShard { versions, up_to, end } = answer_of(self.source.ask(request, None).await?)?;
-
-        let next = match part.state {
-            PartState::Divide(latest) => PartState::Begin(latest),
-            PartState::Begin(latest) => PartState::Begun(up_to.min(latest)),
-            PartState::Scan(_) | PartState::Begun(_) | PartState::Follow(_) => PartState::Follow(up_to),
-        };
-        // The answer says nothing about the keys beyond the end of the shard, so they keep their state.
-        let parts = part.divided(end, next, |_| part.state.clone());
-        Ok(PartUpdate { changes: versions, parts })
-    }
-
-    /// Returns a page of the current keys as changes.
-    async fn scan(&self, part: &Part, cursor: &ScanCursor) -> Result<PartUpdate> {
-        let ScanCursor { next, snapshot, is_hash } = cursor;
-        let began = snapshot.as_ref().map_or_else(Instant::now, |(_, began)| *began);
-        let mut page = self.read_page(part, cursor).await?;
-
-        if page.unordered.is_some() && !is_hash {
-            // Only a scan of the whole keyspace reads each shard at one timestamp.
-            let state = PartState::Scan(ScanCursor::starting_at(next.clone(), true));
-            return Ok(PartUpdate { changes: Vec::new(), parts: vec![Part { state, ..part.clone() }] });
-        }
-
-        let mut changes = page.take_versions();
-        changes.retain(|change| part.range.contains(&change.key));
-
-        let next = match page.unordered {
-            Some(unordered) => unordered.resume,
-            None => page.rest.map(|rest| rest.start),
-        };
-        let parts = match (next, page.rest_snapshot) {
-            (Some(next), Some(snapshot)) if began.elapsed() < SNAPSHOT_MAX => {
-                let state = PartState::Scan(ScanCursor {
-                    next,
-                    snapshot: Some((snapshot, began)),
-                    is_hash: *is_hash,
-                });
-                vec![Part { state, ..part.clone() }]
-            }
-            // The keys read so far are watched from the timestamp of their snapshot. The rest gets a new snapshot.
-            (next, _) => part.divided(next, PartState::Begun(page.as_of), |start| {
-                PartState::Scan(ScanCursor::starting_at(start, *is_hash))
-            }),
-        };
-        Ok(PartUpdate { changes, parts })
-    }
-
-    async fn read_page(&self, part: &Part, cursor: &ScanCursor) -> Result<Page> {
-        let ScanCursor { next, snapshot, is_hash } = cursor;
-        let unread = KeyRange { start: next.clone(), end: part.keys.end.clone() };
-        let scan = Scan {
-            range: if *is_hash { KeyRange::ALL } else { part.range.intersect(&unread) },
-            keys_max: PAGE_KEYS,
-            bytes_max: PAGE_BYTES,
-            reverse: false,
-            keys_only: false,
-            read: ReadKind::Linearizable,
-            snapshot: snapshot.as_ref().map(|(snapshot, _)| snapshot.clone()),
-        };
-        let resume = if *is_hash && !next.is_empty() { Some(next.clone()) } else { None };
-
-        let (request, answer_of) = KeyRequest::scan(scan).split();
-        answer_of(self.source.ask(request, resume).await?)
-    }
-}
-
-impl Part {
-    /// The parts before and after a key, with their states. `after` is called with that key.
-    fn divided(&self, at: Option<Key>, before: PartState, after: impl FnOnce(Key) -> PartState) -> Vec<Part> {
-        let new_part = |keys, state| Part { range: self.range.clone(), keys, state, failing_since: None };
-        let Some((left, right)) = at.and_then(|at| self.keys.split_at(at)) else {
-            return vec![new_part(self.keys.clone(), before)];
-        };
-
-        let right_state = after(right.start.clone());
-        vec![new_part(left, before), new_part(right, right_state)]
     }
 }
 

@@ -115,7 +115,14 @@ fn key_history(key: &'static str) -> KeyRequest {
 
 fn follow(range: KeyRange) -> KeyRequest {
     let (wait, age_max) = (Duration::ZERO, Duration::ZERO);
-    KeyRequest::WatchShard(WatchShard { range, part: KeyRange::ALL, after: None, wait, age_max })
+    KeyRequest::WatchShard(WatchShard {
+        range,
+        part: KeyRange::ALL,
+        after: None,
+        wait,
+        age_max,
+        bytes_max: WatchShard::BYTES_MAX,
+    })
 }
 
 fn hold_history() -> KeyRequest {

@@ -894,7 +894,14 @@ fn one_of_each_request() -> Vec<Request> {
         let part = KeyRange { start: Key::new(), end: end.map(Key::from) };
         let (range, wait, age_max) =
             (KeyRange::of_prefix(b"k"), Duration::from_secs(2), Duration::from_secs(3));
-        Request::Keys(KeyRequest::WatchShard(WatchShard { range, part, after, wait, age_max }))
+        Request::Keys(KeyRequest::WatchShard(WatchShard {
+            range,
+            part,
+            after,
+            wait,
+            age_max,
+            bytes_max: 4_096,
+        }))
     };
     let requests = vec![
         put("k", "v"),

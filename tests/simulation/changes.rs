@@ -146,7 +146,14 @@ impl Reader {
 
 async fn follow(kv: &Kv, range: KeyRange, after: Timestamp) -> Result<Claim> {
     let (start, wait, age_max) = (range.start.clone(), Duration::ZERO, Duration::from_secs(60));
-    let follow = WatchShard { range, part: KeyRange::ALL, after: Some(after), wait, age_max };
+    let follow = WatchShard {
+        range,
+        part: KeyRange::ALL,
+        after: Some(after),
+        wait,
+        age_max,
+        bytes_max: WatchShard::BYTES_MAX,
+    };
     let (request, answer_of) = KeyRequest::watch_shard(follow).split();
     let followed = answer_of(kv.ask(request, None).await?)?;
     Ok(Claim::new(

@@ -623,6 +623,10 @@ pub struct FollowRequest {
     /// not exist. Default: none; the keys are stored keys.
     #[prost(string, tag = "7")]
     pub keyspace: ::prost::alloc::string::String,
+    /// The answer ends with the write that exceeds so many bytes of keys and values. Default and upper limit: 1 MiB. Nodes up to
+    /// 0.8.0 ignore it.
+    #[prost(uint32, tag = "8")]
+    pub bytes_max: u32,
 }
 /// The response to FollowRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]

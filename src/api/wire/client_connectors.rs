@@ -92,8 +92,14 @@ mod tests {
         const ACCEPTED: usize = 100;
         let connectors = ClientConnectors::new("n1:7400", "n1", None);
         let wait = Duration::from_secs(20);
-        let watch =
-            WatchShard { range: KeyRange::ALL, part: KeyRange::ALL, after: None, wait, age_max: wait };
+        let watch = WatchShard {
+            range: KeyRange::ALL,
+            part: KeyRange::ALL,
+            after: None,
+            wait,
+            age_max: wait,
+            bytes_max: WatchShard::BYTES_MAX,
+        };
         let watch = call(KeyRequest::WatchShard(watch), 2);
         let calls: Vec<_> = (0..=ACCEPTED).map(|_| connectors.of(&watch).unwrap()).collect();
         assert!(Arc::ptr_eq(&calls[0], &calls[ACCEPTED - 1]));

@@ -141,9 +141,14 @@ pub struct WatchShard {
     pub wait: Duration,
     /// How old the timestamp in an answer without versions may be.
     pub age_max: Duration,
+    /// The answer ends with the write that exceeds so many bytes of keys and values. Nodes up to 0.8.0 ignore it.
+    pub bytes_max: u32,
 }
 
 impl WatchShard {
+    /// The default and the upper limit of `bytes_max`.
+    pub const BYTES_MAX: u32 = 1024 * 1024;
+
     /// The keys, outside hash keyspaces.
     pub fn keys(&self) -> KeyRange {
         self.range.intersect(&self.part)

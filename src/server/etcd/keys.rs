@@ -152,8 +152,14 @@ impl StoredKeys {
     ) -> Result<WatchedShard> {
         let keyspace = &self.0.keyspace;
         let range = keyspace.stored_range(range);
-        let wanted =
-            WatchShard { range, part: KeyRange::ALL, after: Some(after), wait, age_max: PROGRESS_DEFAULT };
+        let wanted = WatchShard {
+            range,
+            part: KeyRange::ALL,
+            after: Some(after),
+            wait,
+            age_max: PROGRESS_DEFAULT,
+            bytes_max: WatchShard::BYTES_MAX,
+        };
         let mut next = ask(self.host()?, KeyRequest::watch_shard(wanted), until).await?;
 
         for version in &mut next.versions {

@@ -38,11 +38,11 @@ pub(crate) async fn watch(
         None => replica.begin_watch(&range).boxed().await?,
         Some(after) => {
             check_not_lost(replica, &range, after).boxed().await?;
-            match replica.watch(&range, after, wait, until).await? {
+            match replica.watch(&range, after, wanted.bytes_max as usize, wait, until).await? {
                 Watched::Next(next)
                     if next.versions.is_empty() && next.up_to < replica.time_ago(wanted.age_max) =>
                 {
-                    renew(host, replica, &range, next, wanted.age_max, until).boxed().await?
+                    renew(host, replica, &range, next, wanted, until).boxed().await?
                 }
                 watched => watched.into_next(),
             }
@@ -51,17 +51,17 @@ pub(crate) async fn watch(
     Ok(WatchedShard { versions: next.versions, up_to: next.up_to, end })
 }
 
-/// Replaces an empty answer whose timestamp is older than `age_max`.
+/// Replaces an empty answer whose timestamp is older than [`WatchShard::age_max`].
 async fn renew(
     host: &Host,
     replica: &Replica,
     range: &KeyRange,
     old: NextVersions,
-    age_max: Duration,
+    wanted: &WatchShard,
     until: Instant,
 ) -> Result<NextVersions> {
     // Other watches that ask for the same soon do not need another entry.
-    let at_least = replica.time_ago(age_max / 2);
+    let at_least = replica.time_ago(wanted.age_max / 2);
     // Without a majority or with a full disk, the timestamp stays as it is.
     if raise(host, &range.start, at_least, until).await.is_err() {
         return Ok(old);
@@ -69,7 +69,7 @@ async fn renew(
 
     // The new entry may have removed the history between the two timestamps.
     replica.begin_watch(range).await?;
-    Ok(replica.watch(range, old.up_to, Duration::ZERO, until).await?.into_next())
+    Ok(replica.watch(range, old.up_to, wanted.bytes_max as usize, Duration::ZERO, until).await?.into_next())
 }
 
 /// A watch continues at a timestamp that a shard with these keys has reached. If the shard is not there, a recovery has lost

@@ -79,21 +79,22 @@ impl CatchUps {
         reader: &ShardReader,
         range: &KeyRange,
         after: Timestamp,
+        bytes_max: usize,
     ) -> Result<Option<NextVersions>, ReadError> {
         let row = reader.row_with(range)?;
         if let Some(catch_up) = self.take(range, after) {
-            return self.advance(reader, catch_up, after);
+            return self.advance(reader, catch_up, after, bytes_max);
         }
 
         // The first write after a long pause raises the floor above the watch. Only the list shows that nothing is missing.
         if after < row.floors.history
-            && let Some(listed) = reader.listed_versions(range, after)?
+            && let Some(listed) = reader.listed_versions(range, after, bytes_max)?
         {
             return Ok(Some(listed));
         }
 
         match self.begin(reader, &row, range, after)? {
-            Some(catch_up) => self.advance(reader, catch_up, after),
+            Some(catch_up) => self.advance(reader, catch_up, after, bytes_max),
             None => Ok(None),
         }
     }
@@ -168,6 +169,7 @@ impl CatchUps {
         reader: &ShardReader,
         mut catch_up: CatchUp,
         after: Timestamp,
+        bytes_max: usize,
     ) -> Result<Option<NextVersions>, ReadError> {
         if !catch_up.read_some(reader)? {
             return Ok(None);
@@ -179,7 +181,7 @@ impl CatchUps {
         }
 
         reader.check_serves()?;
-        let page = match catch_up.timeline.page(after) {
+        let page = match catch_up.timeline.page(after, bytes_max) {
             Ok(page) => page,
             Err(error) => {
                 warn!(%error, "the sorted changes for a late watch are lost; reading them again");

@@ -70,15 +70,15 @@ impl Timeline {
     }
 
     /// The first versions after a timestamp. Fails if a file is lost or damaged.
-    pub(super) fn page(&self, after: Timestamp) -> io::Result<NextVersions> {
-        let limits = self.memory.limits.page;
+    pub(super) fn page(&self, after: Timestamp, bytes_max: usize) -> io::Result<NextVersions> {
+        let versions_max = self.memory.limits.page.versions;
         let mut merged = MergedRuns::starting_at(&after.plus(1).0.to_be_bytes(), self.runs.iter())?;
         let mut versions: Vec<KeyVersion> = Vec::new();
         let mut bytes = 0;
 
         while let Some(next) = merged.pair().map(decode).filter(|next| next.version <= self.up_to) {
             // All versions of a write are in one page.
-            let is_full = bytes > limits.bytes || versions.len() >= limits.versions;
+            let is_full = bytes > bytes_max || versions.len() >= versions_max;
             if let Some(last) = versions.last().filter(|last| is_full && last.version < next.version) {
                 return Ok(NextVersions { up_to: last.version, versions });
             }

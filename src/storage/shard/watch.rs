@@ -58,16 +58,17 @@ impl ShardReader {
     }
 
     /// Reads the versions of a range after a timestamp that was resolved before. The range must be within the shard's
-    /// range. `None`: the watch is too far behind for a short call.
+    /// range. The answer ends with the write that exceeds `bytes_max`. `None`: the watch is too far behind for a short call.
     pub fn next_versions(
         &self,
         range: &KeyRange,
         after: Timestamp,
+        bytes_max: usize,
     ) -> Result<Option<NextVersions>, ReadError> {
         let is_resolved =
             || Ok::<_, ReadError>(resolved(&*self.row_with(range)?, Scope::Range(range)) <= after);
         let has_few = self.recent_changes().has_few_after(after);
-        if has_few || is_resolved()? { self.listed_versions(range, after) } else { Ok(None) }
+        if has_few || is_resolved()? { self.listed_versions(range, after, bytes_max) } else { Ok(None) }
     }
 
     /// The same for a list of any length. `None`: the list does not go back far enough.
@@ -77,6 +78,7 @@ impl ShardReader {
         &self,
         range: &KeyRange,
         after: Timestamp,
+        bytes_max: usize,
     ) -> Result<Option<NextVersions>, ReadError> {
         loop {
             let row = self.row_with(range)?;
@@ -87,7 +89,7 @@ impl ShardReader {
             }
 
             let Some(listed) = self.recent_changes().first(range, after, up_to) else { return Ok(None) };
-            let read = self.read_versions(&row, listed);
+            let read = self.read_versions(&row, listed, bytes_max);
 
             // After a snapshot, the keys are in another slot.
             self.check_serves()?;
@@ -118,10 +120,14 @@ impl ShardReader {
     }
 
     /// `None`: one of them was collected.
-    fn read_versions(&self, row: &Row, found: FirstVersions) -> Result<Option<NextVersions>, MachineError> {
+    fn read_versions(
+        &self,
+        row: &Row,
+        found: FirstVersions,
+        bytes_max: usize,
+    ) -> Result<Option<NextVersions>, MachineError> {
         let (found, mut up_to) = found.into_sorted();
-        let bytes_max = self.slots().change_memory().limits.page.bytes;
-        let mut versions = Vec::with_capacity(found.len());
+        let mut versions = Vec::new();
         let mut bytes = 0;
 
         for (at, key) in found {

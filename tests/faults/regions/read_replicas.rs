@@ -94,8 +94,14 @@ async fn check_watch_at_nearest(rig: &Rig, node: usize) {
     let (sender, address) = (rig.client(&[node]), rig.processes.client_address(node));
     let sender = sender.with_attempt(READY).unwrap();
     let watch = async |after| {
-        let wanted =
-            WatchShard { range: KeyRange::ALL, part: KeyRange::ALL, after, wait: READY / 4, age_max: READY };
+        let wanted = WatchShard {
+            range: KeyRange::ALL,
+            part: KeyRange::ALL,
+            after,
+            wait: READY / 4,
+            age_max: READY,
+            bytes_max: WatchShard::BYTES_MAX,
+        };
         sender.ask(&address, KeyRequest::watch_shard(wanted), READY).await.unwrap()
     };
     let after = Some(watch(None).await.up_to);

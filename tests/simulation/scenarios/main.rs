@@ -13,6 +13,7 @@ mod promises;
 mod ranges;
 mod read_replicas;
 mod silent_nodes;
+mod slow_readers;
 mod steps;
 mod time_limits;
 mod unfit_leaders;

@@ -43,6 +43,7 @@ impl CatchUpDriver {
         reader: &ShardReader,
         range: &KeyRange,
         after: Timestamp,
+        bytes_max: usize,
         until: Instant,
     ) -> Result<Option<NextVersions>, ReadError> {
         let mut is_long = false;
@@ -51,7 +52,7 @@ impl CatchUpDriver {
             let shared = Arc::clone(&self.shared);
             let reader = reader.clone();
             let range = range.clone();
-            let work = move || step(&shared, &reader, &range, after);
+            let work = move || step(&shared, &reader, &range, after, bytes_max);
 
             // Long work leaves a busy node to its writers.
             let page = if is_long { background(work).await? } else { offload(work).await? };
@@ -69,9 +70,10 @@ fn step(
     reader: &ShardReader,
     range: &KeyRange,
     after: Timestamp,
+    bytes_max: usize,
 ) -> Result<Option<NextVersions>, ReadError> {
     let mut locked = shared.locked();
-    let page = locked.catch_ups.step(reader, range, after);
+    let page = locked.catch_ups.step(reader, range, after, bytes_max);
 
     if !locked.is_expiring && !locked.catch_ups.is_empty() {
         locked.is_expiring = true;
@@ -125,10 +127,10 @@ mod tests {
         let driver = CatchUpDriver::new();
         let until = Instant::now();
         let turn = driver.turn.acquire().await;
-        assert_eq!(driver.next_page(&reader, &range, Timestamp::ZERO, until).await.unwrap(), None);
+        assert_eq!(driver.next_page(&reader, &range, Timestamp::ZERO, 1, until).await.unwrap(), None);
 
         drop(turn);
-        let page = driver.next_page(&reader, &range, Timestamp::ZERO, until).await.unwrap();
+        let page = driver.next_page(&reader, &range, Timestamp::ZERO, 1, until).await.unwrap();
         assert_eq!(page, Some(NextVersions { versions: Vec::new(), up_to: Timestamp::ZERO }));
     }
 }

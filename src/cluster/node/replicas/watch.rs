@@ -66,6 +66,7 @@ impl Replica {
         &self,
         range: &KeyRange,
         mut after: Timestamp,
+        bytes_max: usize,
         wait: Duration,
         deadline: Instant,
     ) -> Result<Watched> {
@@ -75,7 +76,7 @@ impl Replica {
             spawn(self.clone().wake_watchers(self.group().applied(), seen, bounds));
         });
         loop {
-            let watched = self.next_versions(range, after, deadline).await?;
+            let watched = self.next_versions(range, after, bytes_max, deadline).await?;
             let now = Instant::now();
             match &watched {
                 Watched::Next(next) if next.versions.is_empty() && now < until => after = next.up_to,
@@ -112,20 +113,24 @@ impl Replica {
         &self,
         range: &KeyRange,
         mut after: Timestamp,
+        bytes_max: usize,
         deadline: Instant,
     ) -> Result<Watched> {
         let now = Instant::now();
         let until = now + CATCH_UP_TIME_MAX.min(deadline.saturating_duration_since(now) / 2);
 
         let next = loop {
-            if let Some(next) =
-                self.reader().next_versions(range, after).map_err(|error| self.watch_error(error))?
+            if let Some(next) = self
+                .reader()
+                .next_versions(range, after, bytes_max)
+                .map_err(|error| self.watch_error(error))?
             {
                 break next;
             }
 
             // Boxed, so that a waiting watch does not keep its memory.
-            let page = Box::pin(self.catch_ups().next_page(self.reader(), range, after, until)).await;
+            let page =
+                Box::pin(self.catch_ups().next_page(self.reader(), range, after, bytes_max, until)).await;
             let Some(page) = page.map_err(|error| self.watch_error(error))? else {
                 return Ok(Watched::CatchingUp(after));
             };

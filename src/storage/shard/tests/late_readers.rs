@@ -128,7 +128,9 @@ impl Busy {
         let expected = &self.changes[self.changes.partition_point(|change| change.version <= after)..];
         let mut found = Vec::new();
         while after < self.changes.last().unwrap().version {
-            if let Some(page) = catch_ups.step(&self.machine.reader(), &KeyRange::ALL, after).unwrap() {
+            if let Some(page) =
+                catch_ups.step(&self.machine.reader(), &KeyRange::ALL, after, 1 << 20).unwrap()
+            {
                 found.extend(page.versions);
                 after = page.up_to;
             }
@@ -257,7 +259,7 @@ fn a_catch_up_keeps_its_history_while_the_floor_passes() {
     let mut busy = Busy::new(1_000, 3_000);
     let reader = busy.machine.reader();
     let mut catch_ups = CatchUps::default();
-    assert_eq!(catch_ups.step(&reader, &KeyRange::ALL, busy.after).unwrap(), None);
+    assert_eq!(catch_ups.step(&reader, &KeyRange::ALL, busy.after, 1 << 20).unwrap(), None);
 
     busy.leader.wall_ms += 10 * HISTORY_RETENTION_MS;
     busy.put(0..1);

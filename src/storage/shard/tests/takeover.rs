@@ -52,7 +52,8 @@ fn a_new_shard_has_its_part_of_the_keys_and_no_history() {
     let reader = open_in(&engine, &slots, NEW).reader();
     assert!(has(&reader, 1) && has(&reader, 2));
     // This watcher may have received a version that only the lost replicas had.
-    let watched = CatchUps::default().step(&reader, &KeyRange::of_key(&key(1)), leader.last.plus(1));
+    let watched =
+        CatchUps::default().step(&reader, &KeyRange::of_key(&key(1)), leader.last.plus(1), usize::MAX);
     assert!(matches!(watched, Err(ReadError::TooOld { .. })), "{watched:?}");
     let compared = reader.next_range(&Key::new(), u64::MAX).unwrap().unwrap();
     reader.hash_range(&compared.requested).expect("replicas can be compared before the first write");

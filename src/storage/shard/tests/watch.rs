@@ -21,7 +21,7 @@ fn only_an_unchanged_key_is_followed_from_below_the_history() {
     // A restart loses the list of recent changes.
     let reader = reopened(engine).reader();
     let versions = |range: KeyRange| {
-        let next = CatchUps::default().step(&reader, &range, first)?.unwrap();
+        let next = CatchUps::default().step(&reader, &range, first, 1 << 20)?.unwrap();
         Ok::<_, ReadError>(next.versions.iter().map(|one| one.version).collect::<Vec<_>>())
     };
     assert_eq!(versions(KeyRange::of_key(&key(1))).unwrap(), []);

@@ -400,7 +400,7 @@ class WatchResponse(_message.Message):
     def __init__(self, changes: _Optional[_Iterable[_Union[KeyVersion, _Mapping]]] = ..., resolved: _Optional[int] = ...) -> None: ...
 
 class FollowRequest(_message.Message):
-    __slots__ = ("range", "part", "after", "wait_ms", "age_max_ms", "cluster_id", "keyspace")
+    __slots__ = ("range", "part", "after", "wait_ms", "age_max_ms", "cluster_id", "keyspace", "bytes_max")
     RANGE_FIELD_NUMBER: _ClassVar[int]
     PART_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
@@ -408,6 +408,7 @@ class FollowRequest(_message.Message):
     AGE_MAX_MS_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
+    BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
     range: KeyRange
     part: KeyRange
     after: int
@@ -415,7 +416,8 @@ class FollowRequest(_message.Message):
     age_max_ms: int
     cluster_id: bytes
     keyspace: str
-    def __init__(self, range: _Optional[_Union[KeyRange, _Mapping]] = ..., part: _Optional[_Union[KeyRange, _Mapping]] = ..., after: _Optional[int] = ..., wait_ms: _Optional[int] = ..., age_max_ms: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., keyspace: _Optional[str] = ...) -> None: ...
+    bytes_max: int
+    def __init__(self, range: _Optional[_Union[KeyRange, _Mapping]] = ..., part: _Optional[_Union[KeyRange, _Mapping]] = ..., after: _Optional[int] = ..., wait_ms: _Optional[int] = ..., age_max_ms: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., keyspace: _Optional[str] = ..., bytes_max: _Optional[int] = ...) -> None: ...
 
 class FollowResponse(_message.Message):
     __slots__ = ("versions", "up_to", "end")

@@ -51,6 +51,10 @@ pub fn decode_watch_shard(request: v1::FollowRequest) -> Result<ForCluster<Watch
         after: request.after.map(Timestamp),
         wait,
         age_max: decode_age("age_max_ms", request.age_max_ms)?,
+        bytes_max: match request.bytes_max {
+            0 => WatchShard::BYTES_MAX,
+            bytes => bytes.min(WatchShard::BYTES_MAX),
+        },
     };
     Ok((follow, decode_cluster_id(&request.cluster_id)?))
 }
@@ -73,6 +77,7 @@ pub fn encode_watch_shard(follow: WatchShard, cluster: Option<ClusterId>) -> v1:
         after: follow.after.map(|after| after.0),
         wait_ms: milliseconds(follow.wait),
         age_max_ms: milliseconds(follow.age_max),
+        bytes_max: follow.bytes_max,
         cluster_id: cluster_bytes(cluster),
         keyspace: String::new(),
     }
