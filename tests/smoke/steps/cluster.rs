@@ -32,6 +32,8 @@ pub const NODES: [usize; 3] = [0, 1, 2];
 pub const EVERYTHING: u64 = u64::MAX;
 /// Time limit for expected events.
 const PATIENCE: Duration = Duration::from_secs(20);
+/// A leader keeps the log after a snapshot for this time, also if the receiver is down.
+const SNAPSHOT_LOG_KEPT: Duration = Duration::from_secs(30);
 /// Interval between checks of a condition.
 const PAUSE: Duration = Duration::from_millis(20);
 /// Timeout of one attempt of a request.
@@ -165,7 +167,7 @@ impl TestCluster {
                 (group, position.index)
             };
             let covered: Vec<_> = groups.into_iter().map(applied).collect();
-            eventually("a compacted log", async || {
+            eventually_within(PATIENCE + SNAPSHOT_LOG_KEPT, "a compacted log", async || {
                 self.checkpoint(node).await;
                 let behind = |(group, upto): &&(Group, u64)| group.view().purged_index < *upto;
                 match covered.iter().find(behind) {
@@ -262,8 +264,16 @@ impl TestCluster {
 }
 
 /// Repeats a check until it succeeds. Panics with the last error after the time limit.
-pub async fn eventually<T>(what: &str, mut look: impl AsyncFnMut() -> Result<T, String>) -> T {
-    let until = Instant::now() + PATIENCE;
+pub async fn eventually<T>(what: &str, look: impl AsyncFnMut() -> Result<T, String>) -> T {
+    eventually_within(PATIENCE, what, look).await
+}
+
+async fn eventually_within<T>(
+    limit: Duration,
+    what: &str,
+    mut look: impl AsyncFnMut() -> Result<T, String>,
+) -> T {
+    let until = Instant::now() + limit;
     loop {
         match look().await {
             Ok(found) => return found,
