@@ -5,6 +5,7 @@ package quorate
 import (
 	"bytes"
 	"slices"
+	"strings"
 	"time"
 )
 
@@ -82,6 +83,14 @@ func rankOf(result probeResult, cluster []byte, firstEndpoint string) rank {
 	default:
 		return rankReady
 	}
+}
+
+// moreUsefulRefusal selects the failure of a probe to report. A stopped node says less than a failed handshake.
+func moreUsefulRefusal(earlier, later *failure) *failure {
+	if earlier != nil && strings.Contains(later.message, "refused") {
+		return earlier
+	}
+	return later
 }
 
 // patienceAfter returns how long a search still waits with its best result so far, and false if it has no limit.

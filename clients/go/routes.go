@@ -29,6 +29,9 @@ type routes struct {
 	current        string
 	learnedCluster []byte
 	outdatedAt     time.Time // zero until a node has answered
+	found          string    // by the last search
+	avoided        []string
+	avoidedUntil   time.Time // zero after a node was ready
 }
 
 func newRoutes(given []string, cluster []byte) *routes {
@@ -49,11 +52,27 @@ func (r *routes) next(tried []string) string {
 // firstUntried needs the mutex.
 func (r *routes) firstUntried(start int, tried []string) string {
 	for i := range r.addresses {
-		if address := r.addresses[(start+i)%len(r.addresses)]; !slices.Contains(tried, address) {
+		address := r.addresses[(start+i)%len(r.addresses)]
+		isAvoided := slices.Contains(r.avoided, address) && time.Now().Before(r.avoidedUntil)
+		if !isAvoided && !slices.Contains(tried, address) {
 			return address
 		}
 	}
-	return r.addresses[start%len(r.addresses)]
+	if len(tried) > 0 {
+		return r.firstUntried(start, nil)
+	}
+	return r.current
+}
+
+// avoid passes over the addresses of another cluster for some time, while silent nodes leave the others not ready.
+func (r *routes) avoid(addresses []string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	r.avoided = addresses
+	if r.avoidedUntil.IsZero() {
+		r.avoidedUntil = time.Now().Add(otherClusterSilence)
+	}
 }
 
 // all returns a copy of the given and the reported addresses.
@@ -81,7 +100,16 @@ func (r *routes) moveTo(address string) {
 
 	if slices.Contains(r.addresses, address) {
 		r.current = address
+		r.found = address
 	}
+}
+
+// mayReturnToAnyCluster is true at a reported address. But a search has passed over the later endpoints, and one
+// of them may be a standby.
+func (r *routes) mayReturnToAnyCluster(given, from string) bool {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	return !r.isGiven(from) && (from != r.found || given == r.given[0])
 }
 
 // preferredTo returns the given addresses that come before an address; for a reported one, all of them.
@@ -165,6 +193,9 @@ func (r *routes) learn(address string, status *statusResponse) {
 		return
 	}
 
+	if status.Ready {
+		r.avoidedUntil = time.Time{}
+	}
 	r.learnedCluster = status.ClusterID
 	r.addresses = slices.Clone(r.given)
 	for _, member := range status.Members {

@@ -4,7 +4,9 @@
 package quorate
 
 import (
+	"bytes"
 	"context"
+	"strings"
 	"sync"
 	"time"
 )
@@ -14,6 +16,8 @@ const (
 	silenceMin = time.Second
 	// For this time after a timeout, a node must answer a probe before it gets requests.
 	doubtTime = 10 * time.Second
+	// A client does not return from another cluster, so a shorter silence of its own must not take it there.
+	otherClusterSilence = 10 * time.Second
 )
 
 // searcher runs one search at a time for all requests, watches and locks of a client.
@@ -30,6 +34,10 @@ type searcher struct {
 	timedOutAt time.Time
 	silentAt   time.Time
 	answers    map[string]probeAnswer // since silentAt
+	// The last answer of the known cluster, and the start of its silence after that, or zero.
+	clusterAnsweredAt, clusterSilentSince time.Time
+	// The most useful failure of a probe since that answer.
+	refusal *failure
 }
 
 type probeAnswer struct {
@@ -44,7 +52,9 @@ type search struct {
 	headStart time.Duration
 
 	done chan struct{}
-	best probeResult // set before done is closed
+	// These are set before done is closed.
+	best         probeResult
+	hasLeftFirst bool
 }
 
 func newSearcher(life context.Context, t transport, r *routes) *searcher {
@@ -73,6 +83,9 @@ func (s *searcher) noteFailure(address string, f *failure, began time.Time, hasT
 	defer s.mu.Unlock()
 
 	s.timedOutAt = time.Now()
+	if isSilent {
+		s.noteClusterSilence(began)
+	}
 	// The other attempts at a silent node fail later, and need no further search.
 	if isSilent && !began.Before(s.silentAt) {
 		s.silentAt = s.timedOutAt
@@ -82,6 +95,53 @@ func (s *searcher) noteFailure(address string, f *failure, began time.Time, hasT
 		}
 	}
 	return isSilent
+}
+
+// noteClusterSilence takes the start of an attempt or a search without an answer. It needs the mutex.
+func (s *searcher) noteClusterSilence(began time.Time) {
+	isKnown := !bytes.Equal(s.routes.likelyCluster(), unknownCluster)
+	if isKnown && s.clusterSilentSince.IsZero() && !began.Before(s.clusterAnsweredAt) {
+		s.clusterSilentSince = began
+	}
+}
+
+// noteAnswer ends the silence of the cluster.
+func (s *searcher) noteAnswer() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.clusterAnsweredAt = time.Now()
+	s.clusterSilentSince = time.Time{}
+	s.refusal = nil
+}
+
+// isClusterSilent reports whether only a search may select a node. The next one may belong to another cluster.
+func (s *searcher) isClusterSilent() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return !s.clusterSilentSince.IsZero()
+}
+
+// leave selects another node after a failure, unless that is the task of a search.
+func (s *searcher) leave(failed string, tried []string) {
+	if !s.isClusterSilent() {
+		s.routes.leave(failed, tried)
+	}
+}
+
+// explain adds what the probes have seen, such as a wrong certificate, to a failure that no node has explained.
+func (s *searcher) explain(f *failure) *failure {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	if f == nil || f.isFromNode || s.refusal == nil {
+		return f
+	}
+	if _, cause, _ := strings.Cut(s.refusal.message, ": "); strings.Contains(f.message, cause) {
+		return f
+	}
+	explained := *f
+	explained.message += "; " + s.refusal.message
+	return &explained
 }
 
 // isSilence is false for a slow link, on which parts of an answer arrive.
@@ -108,10 +168,14 @@ func (s *searcher) confirm(ctx context.Context, address string) (string, *failur
 	if run.best.rank > rankRefused {
 		if run.best.rank == rankOtherCluster {
 			s.moveTo(run.best)
+			s.noteAnswer()
 		}
 		return run.best.address, nil
 	}
 
+	if run.hasLeftFirst {
+		address = s.routes.next(nil)
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.isInDoubt(address) {
@@ -147,6 +211,9 @@ func (s *searcher) check(address string) *search {
 // isInDoubt needs the mutex.
 func (s *searcher) isInDoubt(address string) bool {
 	isRecent := func(at time.Time) bool { return !at.IsZero() && time.Since(at) < doubtTime }
+	if !s.clusterSilentSince.IsZero() {
+		return true
+	}
 	return (s.running != nil || isRecent(s.timedOutAt)) && !isRecent(s.answers[address].at)
 }
 
@@ -164,11 +231,13 @@ func (s *searcher) run(run *search) {
 	ctx, cancel := context.WithTimeout(s.life, searchTimeMax(len(s.routes.all())))
 	p := &prober{searcher: s, ctx: ctx, cluster: s.routes.likelyCluster(), results: make(chan probeResult)}
 
+	began := time.Now()
 	p.launch(run.first, true)
-	if !p.endsWithin(run.headStart) {
+	if !p.endsWithin(run.headStart) || p.best.rank <= rankOtherCluster && s.isClusterSilent() {
 		p.probeOthers(run.first)
 	}
 	cancel()
+	s.judge(run, p, began)
 	p.settle()
 
 	// Only a request moves the client to another cluster.
@@ -176,6 +245,39 @@ func (s *searcher) run(run *search) {
 		s.moveTo(run.best)
 	}
 	s.finish(run, p)
+}
+
+// judge notes whether the cluster is silent, and discards a node of another cluster that comes too early.
+func (s *searcher) judge(run *search, p *prober, began time.Time) {
+	hasSilentNodes := p.inFlight > 0 || len(p.addressesWith(rankSilent)) > 0
+	if hasSilentNodes && p.best.rank == rankNotReady {
+		s.routes.avoid(p.addressesWith(rankOtherCluster))
+	}
+	if p.best.rank > rankOtherCluster {
+		s.noteAnswer()
+		return
+	}
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, result := range p.received {
+		if result.rank == rankRefused {
+			s.refusal = moreUsefulRefusal(s.refusal, result.failure)
+		}
+	}
+	if !hasSilentNodes {
+		// After refusals, the addresses take turns again.
+		if run.hasLeftFirst = !s.clusterSilentSince.IsZero(); run.hasLeftFirst {
+			s.routes.leave(run.first, nil)
+		}
+		s.clusterSilentSince = time.Time{}
+		return
+	}
+	s.noteClusterSilence(began)
+	isEarly := s.clusterSilentSince.IsZero() || time.Since(s.clusterSilentSince) < otherClusterSilence
+	if p.best.rank == rankOtherCluster && isEarly {
+		p.best = probeResult{}
+	}
 }
 
 // searchTimeMax gives the last probe the time of any other opening.

@@ -27,6 +27,7 @@ const (
 	nodeStopped
 	nodeCutOff
 	nodeOfOtherCluster
+	nodeWithWrongCA
 	nodeTimingOut // ready, but each request takes too long
 )
 
@@ -92,6 +93,8 @@ func (n *network) call(ctx context.Context, address string, m *method, request [
 		return nil, noAnswer(address, "no answer in time")
 	case kind == nodeStopped:
 		return nil, notSent(address, "connection refused")
+	case kind == nodeWithWrongCA:
+		return nil, notSent(address, "unknown authority")
 	case m == methodStatus:
 		return [][]byte{encode(n.status(address))}, nil
 	case kind == nodeCutOff:
@@ -235,6 +238,57 @@ func TestOnlyARequestMovesTheClientToAnotherCluster(t *testing.T) {
 		time.Sleep(time.Minute)
 		equal(t, db.sender.routes.next(nil), "n0")
 		equal(t, putsWithin(t, 4*time.Second, db, n), "n5")
+	})
+}
+
+func TestOnlyALongSilenceMovesTheClientToAnotherCluster(t *testing.T) {
+	for _, first := range []nodeKind{nodeSilent, nodeStopped, nodeCutOff} {
+		for _, size := range []int{4, 30} {
+			onNetwork(t, size, func(t *testing.T, db *Client, n *network) {
+				own, other := n.addresses[:size-1], n.addresses[size-1]
+				n.set(nodeOfOtherCluster, other)
+				learnCluster(db, n)
+				silence := func() {
+					n.set(nodeSilent, own...)
+					n.set(first, "n0")
+				}
+				for range 3 {
+					db.sender.routes.moveTo("n0")
+					silence()
+					time.AfterFunc(7*time.Second, func() { n.set(nodeReady, own...) })
+					equal(t, putsWithin(t, 10*time.Second, db, n) == other, false)
+					time.Sleep(time.Minute)
+				}
+
+				silence()
+				ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
+				defer cancel()
+				must(db.Put(ctx, "k", nil))
+				equal(t, putsWithin(t, probeInterval, db, n), other)
+			})
+		}
+	}
+}
+
+func TestClientDoesNotReturnToAStandbyThatItsSearchHasPassedOver(t *testing.T) {
+	onNetwork(t, 3, func(t *testing.T, db *Client, n *network) {
+		db.sender.routes.given = n.addresses[:2]
+		n.set(nodeOfOtherCluster, "n1")
+		learnCluster(db, n)
+		n.set(nodeSilent, "n0")
+		for range 2 {
+			equal(t, putsWithin(t, 3*time.Second, db, n), "n2")
+			time.Sleep(time.Minute)
+		}
+	})
+}
+
+func TestErrorNamesWhatTheProbesHaveSeen(t *testing.T) {
+	onNetwork(t, 12, func(t *testing.T, db *Client, n *network) {
+		n.set(nodeSilent, n.addresses[:9]...)
+		n.set(nodeStopped, "n9", "n11")
+		n.set(nodeWithWrongCA, "n10")
+		says(t, errorOf(db.Put(t.Context(), "k", nil)), "n10: unknown authority")
 	})
 }
 

@@ -202,7 +202,7 @@ func (s *sender) repeat(ctx context.Context, lane permits, limit time.Duration, 
 
 		if !f.staysAtNode() {
 			r.tried = append(r.tried, address)
-			s.routes.leave(address, r.tried)
+			s.searcher.leave(address, r.tried)
 		}
 		if f.staysAtNode() || slices.Contains(r.tried, s.routes.next(r.tried)) {
 			s.pause(ctx, f.retryAfter+doubled(backoffFirst, backoffMax, attempts, rand.Float64()))
@@ -215,12 +215,15 @@ func (s *sender) repeat(ctx context.Context, lane permits, limit time.Duration, 
 	if s.life.Err() != nil {
 		return failureClosed
 	}
-	return ended(ctx, reported)
+	return ended(ctx, s.searcher.explain(reported))
 }
 
 // tryNext selects a node, makes one attempt there, and returns its address.
 func (s *sender) tryNext(ctx context.Context, r *retries, try attempt) (string, *failure) {
 	proposed := s.routes.next(r.tried)
+	if s.searcher.isClusterSilent() {
+		proposed = s.routes.next(nil)
+	}
 	address, f := s.searcher.confirm(ctx, proposed)
 	if f != nil {
 		return address, f
@@ -231,7 +234,11 @@ func (s *sender) tryNext(ctx context.Context, r *retries, try attempt) (string, 
 
 	began := time.Now()
 	limit := r.nextLimit(r.hasMetSilence && s.searcher.hasFoundReady(address))
-	if f = s.tryWithin(ctx, limit, address, try, r.limit > attemptFirst); f == nil || ctx.Err() == context.Canceled {
+	f = s.tryWithin(ctx, limit, address, try, r.limit > attemptFirst)
+	if f == nil || f.isFromNode {
+		s.searcher.noteAnswer()
+	}
+	if f == nil || ctx.Err() == context.Canceled {
 		return address, f
 	}
 
@@ -333,7 +340,7 @@ func (s *sender) maintainRoutes() {
 			if time.Since(returnedAt[given]) < returnPause {
 				continue
 			}
-			if there := s.status(given); s.canReturn(there, current) {
+			if there := s.status(given); s.canReturn(there, given, current) {
 				s.routes.returnTo(given, current)
 				s.routes.learn(given, there)
 				returnedAt[given] = time.Now()
@@ -357,17 +364,18 @@ func (s *sender) learnMembers() {
 			return
 		}
 		if status != nil && bytes.Equal(status.ClusterID, s.routes.likelyCluster()) {
+			s.searcher.noteAnswer()
 			return
 		}
 		tried = append(tried, address)
 	}
 }
 
-func (s *sender) canReturn(there *statusResponse, current string) bool {
+func (s *sender) canReturn(there *statusResponse, given, current string) bool {
 	if there == nil || !there.Ready {
 		return false
 	}
-	if !s.routes.isGiven(current) {
+	if s.routes.mayReturnToAnyCluster(given, current) {
 		return true
 	}
 

@@ -131,7 +131,7 @@ func (w *Watch) receive() *failure {
 		f = noAnswer(w.call.address, "the client has moved to another cluster")
 	} else if f = routes.interpret(w.call.address, f); f.canRetry && !f.staysAtNode() && w.ctx.Err() == nil {
 		w.client.sender.searcher.noteFailure(w.call.address, f, time.Now(), false)
-		routes.leave(w.call.address, nil)
+		w.client.sender.searcher.leave(w.call.address, nil)
 	}
 	w.call.cancel()
 	w.call = nil

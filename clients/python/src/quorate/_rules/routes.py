@@ -24,6 +24,8 @@ RETURN_PAUSE_MAX = 8.0
 RETURN_PAUSE_RESET = 60.0
 # For this time after a silent node, others may be silent for the same reason.
 SUSPICION = 10.0
+# A client does not return from another cluster, so a shorter silence of its own must not take it there.
+OTHER_CLUSTER_SILENCE = 10.0
 
 
 class Routes:
@@ -36,6 +38,13 @@ class Routes:
         self._required_cluster = self.learned_cluster = cluster_id
         self.silent: set[str] = set()
         self._silence_at = self._searching_until = self._returns_paused_until = -math.inf
+        self._foreign: set[str] = set()
+        """The addresses at which a search has found another cluster."""
+        self._found = ""
+        self._cluster_answered_at = self._found_at = -math.inf
+        self._cluster_silent_since = self._unready_since = math.inf
+        self.refusal = ""
+        """The most useful failure of a probe since the last answer."""
         self._answered_at: dict[str, float] = {}
         """Only for addresses whose last attempt was answered."""
         self._outdated_at = -math.inf
@@ -73,7 +82,8 @@ class Routes:
         return now - self._silence_at < SUSPICION
 
     def has_untried(self, tried: Collection[str]) -> bool:
-        return any(address not in tried and address not in self.silent for address in self.addresses)
+        unusable = self.silent | self._passed_over()
+        return any(address not in tried and address not in unusable for address in self.addresses)
 
     def needs_search(self, address: str) -> bool:
         return address in self.silent and len(self.addresses) > 1
@@ -81,6 +91,22 @@ class Routes:
     def note_answer(self, address: str, now: float) -> None:
         self._answered_at[address] = now
         self.silent.discard(address)
+        if address not in self._foreign:
+            self.note_cluster_answer(now)
+
+    def note_cluster_answer(self, now: float) -> None:
+        self._cluster_answered_at = now
+        self._cluster_silent_since = math.inf
+        self.refusal = ""
+
+    def note_cluster_silence(self, began: float) -> None:
+        """Takes the start of an attempt or a search that has no answer so far."""
+        if began >= self._cluster_answered_at:
+            self._cluster_silent_since = min(self._cluster_silent_since, began)
+
+    def other_cluster_at(self) -> float:
+        """From when a search may take another cluster although nodes are silent."""
+        return self._cluster_silent_since + OTHER_CLUSTER_SILENCE if self.learned_cluster else -math.inf
 
     def note_no_answer(self, address: str, is_silence: bool, now: float) -> None:
         self._outdated_at = -math.inf
@@ -92,7 +118,11 @@ class Routes:
             self.silent.add(address)
             self._silence_at = now
 
-    def note_probe(self, address: str, is_silent: bool) -> None:
+    def note_probe(self, address: str, is_silent: bool, is_foreign: bool) -> None:
+        if is_foreign:
+            self._foreign.add(address)
+        else:
+            self._foreign.discard(address)
         if is_silent:
             self.silent.add(address)
         else:
@@ -106,7 +136,8 @@ class Routes:
         with self._mutex:
             if self.current in self.silent:
                 return self.current
-            others = [address for address in self._from_current()[1:] if address not in self.silent]
+            passed_over = self._passed_over()
+            others = [address for address in self._from_current()[1:] if address not in passed_over]
             candidates = [*others, failed] if self.current == failed else [self.current, *others]
             self.current = candidates[0]
             return next((address for address in candidates if address not in tried), self.current)
@@ -131,7 +162,9 @@ class Routes:
         with self._mutex:
             # The address can have left the members during the search.
             self.addresses = tuple(dict.fromkeys([*self.addresses, address]))
-            self.current = address
+            self.current = self._found = address
+            self._found_at = now
+            self._unready_since = min(self._unready_since, now)
             self._returns_paused_until = now + RETURN_PAUSE_FIRST
             self._pause_after_silence = RETURN_PAUSE_FIRST
         if status is not None:
@@ -152,6 +185,10 @@ class Routes:
             self._next_return_at[address] = now + pause
             self._return_pauses[address] = min(2 * pause, RETURN_PAUSE_MAX)
             return address
+
+    def may_return_to_any_cluster(self, address: str, origin: str) -> bool:
+        """True at a learned address. But a search has passed over the later endpoints, such as a standby."""
+        return origin not in self._given and (origin != self._found or address == self._given[0])
 
     def pause_returns(self, checked_at: float) -> None:
         """Many silent endpoints must not delay more requests than one does."""
@@ -198,6 +235,11 @@ class Routes:
             # Of several clusters at the given addresses, the client follows the one that gets its requests.
             if address != self.current and self.learned_cluster not in (b"", status.cluster_id):
                 return
+            if self.learned_cluster not in (b"", status.cluster_id):
+                self._foreign.clear()
+                self.note_cluster_answer(now)
+            if status.ready:
+                self._unready_since = math.inf
             self.learned_cluster = status.cluster_id
             self.addresses = tuple(dict.fromkeys([*self._given, *filter(None, reported)]))
             self.silent.intersection_update(self.addresses)
@@ -206,6 +248,11 @@ class Routes:
             if reported and all(reported):
                 interval = LEARN_INTERVAL_PER_GROUP * len(status.groups)
                 self._outdated_at = now + min(max(interval, LEARN_INTERVAL_MIN), LEARN_INTERVAL_MAX)
+
+    def _passed_over(self) -> set[str]:
+        """Silent nodes precede another cluster until searches have found no ready node for some time."""
+        is_lasting = self._found_at - self._unready_since >= OTHER_CLUSTER_SILENCE
+        return self._foreign if self.silent and self._foreign and not is_lasting else self.silent
 
     def _from_current(self) -> tuple[str, ...]:
         index = self.addresses.index(self.current)

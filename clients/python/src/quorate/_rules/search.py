@@ -66,6 +66,7 @@ class Finding:
     rank: Rank
     status: StatusResponse | None = None
     is_silent: bool = False
+    refusal: str = ""
 
 
 def probe_order(
@@ -106,7 +107,7 @@ class Searcher:
         routes, now = self._routes, self._environment.now
         while routes.needs_search(origin := routes.current):
             if now() >= deadline:
-                return _nothing_found(origin)
+                return _nothing_found(origin, routes.refusal)
             if routes.take_turn_to_search(now(), now() + STALL_MAX):
                 return (yield from self._search(origin, deadline, Rank.OTHER_CLUSTER))
             yield Sleep(max(min(SEARCH_POLL, deadline - now()), 0))
@@ -121,6 +122,7 @@ class Searcher:
     def _search(self, origin: str, deadline: float, worst: Rank) -> Steps[Failure | None]:
         timeout = retries.attempt_time(0, min(self._failed_searches, DOUBLINGS_MAX))
         search = _Search(self._routes, self._environment, timeout)
+        self._routes.note_cluster_silence(self._environment.now())
         try:
             found = yield from search.run(origin, deadline, worst)
             if isinstance(found, Failure):
@@ -132,7 +134,8 @@ class Searcher:
         finally:
             # Not earlier: the other requests wait only while the current address counts as silent.
             for finding in search.findings:
-                self._routes.note_probe(finding.address, finding.is_silent)
+                is_foreign = finding.rank is Rank.OTHER_CLUSTER and finding.address != self._routes.current
+                self._routes.note_probe(finding.address, finding.is_silent, is_foreign)
             self._routes.end_search()
             search.close()
 
@@ -168,8 +171,8 @@ class _Search:
                 self._jobs.remove(job)
                 self._note(job.result())
 
-        if self._best.rank > worst:
-            return _nothing_found(origin)
+        if self._best.rank > worst or self._is_too_early():
+            return _nothing_found(origin, self._routes.refusal)
         if self._best.rank is Rank.READY:
             self._links.pop(self._best.address).keep()
         return self._best
@@ -197,7 +200,15 @@ class _Search:
             return -math.inf
         if self._unprobed or rank > worst:
             return math.inf
-        return self._last_probe_at + (PROBE_INTERVAL if rank is Rank.ANSWERS else OTHER_CLUSTER_DELAY)
+        if rank is Rank.ANSWERS:
+            return self._last_probe_at + PROBE_INTERVAL
+        return max(self._last_probe_at + OTHER_CLUSTER_DELAY, self._routes.other_cluster_at())
+
+    def _is_too_early(self) -> bool:
+        """Whether the best node is of another cluster, and silent nodes may still return."""
+        if self._best.rank is not Rank.OTHER_CLUSTER or self._now() >= self._routes.other_cluster_at():
+            return False
+        return bool(self._unprobed or self._jobs) or any(finding.is_silent for finding in self.findings)
 
     def _start_probes(self, count: int) -> Steps[Failure | None]:
         for _ in range(min(count, len(self._unprobed))):
@@ -216,6 +227,9 @@ class _Search:
 
     def _note(self, finding: Finding) -> None:
         self.findings.append(finding)
+        if finding.rank <= Rank.ANSWERS:
+            self._routes.note_cluster_answer(self._now())
+        self._routes.refusal = _more_useful_refusal(self._routes.refusal, finding.refusal)
         if finding.rank < self._best.rank:
             self._best = finding
         if finding is not self._best or finding.rank is not Rank.READY:
@@ -226,11 +240,15 @@ class _Search:
         began = self._now()
         health = yield Call(address, HEALTH, Empty(), self._probe_timeout, link=link)
         if isinstance(health, Failure) and not health.is_from_node and not health.is_unimplemented:
-            return Finding(address, Rank.UNUSABLE, is_silent=health.after(self._now() - began).is_silence)
+            elapsed = self._now() - began
+            is_vague = health.is_silence or retries.has_timed_out(elapsed, self._probe_timeout)
+            refusal = "" if is_vague else health.message
+            return Finding(address, Rank.UNUSABLE, None, health.after(elapsed).is_silence, refusal)
 
         status = yield Call(address, STATUS, StatusRequest(), self._probe_timeout, link=link)
         if isinstance(status, Failure):
-            return Finding(address, Rank.UNUSABLE if status.is_unimplemented else Rank.ANSWERS)
+            rank = Rank.UNUSABLE if status.is_unimplemented else Rank.ANSWERS
+            return Finding(address, rank, refusal=status.message if status.is_unimplemented else "")
         if self._routes.learned_cluster not in (b"", status.cluster_id):
             return Finding(address, Rank.OTHER_CLUSTER if self._routes.is_given(address) else Rank.UNUSABLE)
         if not status.ready:
@@ -248,6 +266,13 @@ def _rank_of_read(outcome: Any) -> Rank:
     return Rank.OTHER_CLUSTER if outcome.HasField("found") else Rank.READY
 
 
-def _nothing_found(origin: str) -> Failure:
+def _more_useful_refusal(earlier: str, later: str) -> str:
+    """A stopped node says less than a failed handshake."""
+    return earlier if earlier and (not later or "refused" in later) else later
+
+
+def _nothing_found(origin: str, refusal: str) -> Failure:
     message = f"{origin}: no answer, and the search has found no other node"
+    if refusal:
+        message += f"; {refusal}"
     return Failure("UNAVAILABLE", message, RETRY_SOON, is_from_node=False)

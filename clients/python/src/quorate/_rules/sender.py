@@ -204,7 +204,10 @@ class Sender:
         """Remembers whether a node has answered an attempt."""
         now = self.environment.now()
         if isinstance(outcome, Failure) and not outcome.is_from_node:
-            self.routes.note_no_answer(address, outcome.after(now - began).is_silence, now)
+            is_silence = outcome.after(now - began).is_silence
+            self.routes.note_no_answer(address, is_silence, now)
+            if is_silence:
+                self.routes.note_cluster_silence(began)
         else:
             self.routes.note_answer(address, now)
 
@@ -240,9 +243,9 @@ class Sender:
         self.routes.note_answer(address, self.environment.now())
 
         # A client that has moved to a promoted standby must not return to its former source.
-        if self.routes.is_given(origin) and not (yield from self._is_one_cluster(origin, address, deadline)):
-            return
-        self.routes.return_to(address, origin)
+        may_be_any = self.routes.may_return_to_any_cluster(address, origin)
+        if may_be_any or (yield from self._is_one_cluster(origin, address, deadline)):
+            self.routes.return_to(address, origin)
 
     def _is_one_cluster(self, one: str, other: str, deadline: float) -> Steps[bool]:
         clusters = set()
