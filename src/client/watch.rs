@@ -45,7 +45,7 @@ use quorate_api::error::{Advice, Error, Result};
 use quorate_api::wire::request::{KeyRequest, KeyResponse};
 use quorate_base::env::tasks::spawn;
 use quorate_base::injected::is_injected;
-use quorate_base::types::read::{WatchShard, WatchStart};
+use quorate_base::types::read::WatchStart;
 use quorate_base::types::request::KeyVersion;
 use quorate_base::types::{Key, KeyRange, Timestamp};
 
@@ -58,17 +58,17 @@ pub const PROGRESS_DEFAULT: Duration = Duration::from_secs(60);
 const REPORT_ERROR_AFTER: Duration = Duration::from_secs(10);
 /// Shortest wait of a node for a version, while the resolved timestamp is needed soon.
 const WAIT_MIN: Duration = Duration::from_millis(20);
-/// The lowest [`WatchShard::age_max`] that nodes accept.
+/// The lowest age of a timestamp for which a request may ask.
 const AGE_MIN: Duration = Duration::from_millis(100);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Longest wait of a node after a failure. Only an answer shows that the outage has ended.
 const WAIT_AFTER_FAILURE: Duration = Duration::from_secs(1);
 /// How long missed changes wait for a part that is further behind. A shard without a majority delays them once by this time.
 const ORDER_WAIT_MAX: Duration = Duration::from_secs(2);
-/// The size of one page of each part together.
-const PAGES_BYTES: usize = 4 * 1024 * 1024;
+/// The size of one page of each part together. A watch whose reader has stopped keeps about that much.
+const PAGES_BYTES: usize = 1024 * 1024;
 /// With smaller pages, a watch would spend its time on requests.
-const PAGE_BYTES_MIN: usize = 16 * 1024;
+const PAGE_BYTES_MIN: usize = 8 * 1024;
 
 /// Which changes are followed.
 #[derive(Debug, Clone)]
@@ -397,8 +397,7 @@ impl Watch {
         let source = Arc::clone(&self.source);
         let progress = self.progress;
         let wait_max = if part.failing_since.is_some() { progress.min(WAIT_AFTER_FAILURE) } else { progress };
-        let share = PAGES_BYTES / (self.parts.len() + self.backlog.pages() + 1);
-        let bytes_max = share.clamp(PAGE_BYTES_MIN, WatchShard::BYTES_MAX as usize) as u32;
+        let bytes_max = self.page_bytes(part) as u32;
         let Some(goal) = self.goal else {
             return Reader { source, wait: wait_max, age_max: progress, bytes_max };
         };
@@ -408,6 +407,17 @@ impl Watch {
         let is_behind = matches!(part.state, PartState::Begun(at) | PartState::Follow(at) if at < target);
         let age_max = if is_behind { wait.max(AGE_MIN) } else { progress };
         Reader { source, wait: wait.min(wait_max), age_max, bytes_max }
+    }
+
+    /// The first page of a part is small, since the number of parts is not known yet.
+    fn page_bytes(&self, part: &Part) -> usize {
+        if part.state.resolved().is_none() {
+            return PAGE_BYTES_MIN;
+        }
+
+        // A single part has up to two pages at a time.
+        let parts = (self.parts.len() + self.backlog.pages() + 1).max(2);
+        (PAGES_BYTES / parts).max(PAGE_BYTES_MIN)
     }
 
     /// Makes the returned changes the next goal, if they are to be resolved promptly. The waiting requests are sent again.

@@ -10,7 +10,7 @@ use quorate_base::types::request::KeyVersion;
 
 /// The first batches are small and double, so that a reader which soon ends has still received a position.
 const BATCH_CHANGES_FIRST: usize = 1;
-const BATCH_CHANGES_MAX: usize = 4_096;
+const BATCH_CHANGES_MAX: usize = 1_024;
 
 /// `Paused` is what continues after a page.
 pub(super) struct Backlog<Paused> {
