@@ -178,6 +178,9 @@ impl Claim {
 
     /// Returns when the lock is lost.
     async fn renew(&self, renewed: &watch::Sender<Instant>) {
+        // The first renewal must find another member if this node fails. Requests work without that knowledge.
+        let _ = self.kv.sender().learn_cluster(Some(self.ttl.duration() / 4)).await;
+
         loop {
             let until = *renewed.borrow();
             sleep_until(until - self.ttl.duration() * 2 / 3).await;
