@@ -23,11 +23,16 @@ impl Attempts {
     /// Records a failed attempt.
     pub fn note(&mut self, address: &str, error: &Error) {
         self.is_late = !matches!(error.advice(), Advice::Fix | Advice::Stop);
-        if !self.addresses.iter().any(|nodes| nodes == address) {
-            self.addresses.push(address.to_owned());
-        }
+        self.note_address(address);
         if matches!(error, Error::Unavailable { what, .. } if what != address) {
             self.refusal = Some(error.to_string());
+        }
+    }
+
+    /// Records an address that was asked in vain.
+    pub(super) fn note_address(&mut self, address: &str) {
+        if !self.addresses.iter().any(|known| known == address) {
+            self.addresses.push(address.to_owned());
         }
     }
 

@@ -40,6 +40,7 @@ pub struct Routes {
     shards: Shards,
     leaders: HashMap<GroupId, KnownLeader>,
     avoided: HashMap<String, Avoided>,
+    silent_since_ms: Option<u64>,
 }
 
 /// The leader of a group in the newest known term.
@@ -71,6 +72,7 @@ impl Routes {
             shards: Shards::default(),
             leaders: HashMap::new(),
             avoided: HashMap::new(),
+            silent_since_ms: None,
         }
     }
 
@@ -116,9 +118,9 @@ impl Routes {
         self.preferred().map(|index| self.endpoints[index].clone()).collect()
     }
 
-    /// Whether the entry node is one of the given addresses.
-    pub(super) fn is_at_given(&self) -> bool {
-        self.current < self.endpoints.len()
+    /// Whether this is the first given address, and the entry node is none of them.
+    pub(super) fn may_change_cluster_at(&self, endpoint: &str) -> bool {
+        self.current >= self.endpoints.len() && self.endpoints[self.first] == endpoint
     }
 
     /// Makes a given address the entry node again, if it is preferred to that.
@@ -308,8 +310,14 @@ impl Routes {
         );
     }
 
-    /// For a silent node. Each request to it would cost a timeout, and its groups elect other leaders.
-    pub(super) fn forget_leaders_at(&mut self, address: &str) {
+    /// How long nodes have been silent without an answer of any other.
+    pub(super) fn silence_ms(&self, now_ms: u64) -> u64 {
+        self.silent_since_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms))
+    }
+
+    /// Also forgets the leaders at that node. Each request to it would cost a timeout, and its groups elect other leaders.
+    pub(super) fn record_silence(&mut self, address: &str, now_ms: u64) {
+        self.silent_since_ms.get_or_insert(now_ms);
         for known in self.leaders.values_mut() {
             known.leader.take_if(|leader| self.learned.get(leader).is_some_and(|known| known == address));
         }
@@ -317,6 +325,7 @@ impl Routes {
 
     /// Records that `address` has responded.
     pub fn reached(&mut self, address: &str) {
+        self.silent_since_ms = None;
         if !self.avoided.is_empty() {
             self.avoided.remove(address);
         }

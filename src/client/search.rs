@@ -10,9 +10,9 @@ use std::time::Duration;
 /// So many addresses are asked at first, and as many more after each [`WAVE_INTERVAL`].
 pub(super) const WAVE: usize = 3;
 pub(super) const WAVE_INTERVAL: Duration = Duration::from_millis(250);
-/// Until then, a [`Rank::Ready`] node waits for those that are listed before it. A later one may be a standby.
+/// Until then, a [`Rank::Ready`] node waits for a member, or for one that is listed before it. It may be a standby.
 const READY_TAKEN_AFTER: Duration = Duration::from_millis(500);
-/// Until then, a [`Rank::Answers`] node waits for a better one.
+/// Until then, a node of a lower rank waits for a better one.
 const ANY_TAKEN_AFTER: Duration = Duration::from_millis(1_500);
 
 /// How suitable a node is, the best first.
@@ -22,8 +22,9 @@ pub(super) enum Rank {
     Member,
     /// It is ready, and the client knows no cluster.
     Ready,
-    /// It is not ready, belongs to another cluster, or refuses the client.
+    /// It is not ready, or refuses the client.
     Answers,
+    OtherCluster,
 }
 
 /// One search among the addresses of a list, which it names by their indexes.
@@ -60,11 +61,6 @@ impl Search {
     pub(super) fn record(&mut self, index: usize, rank: Option<Rank>) {
         self.in_flight.remove(&index);
         self.best = self.best.into_iter().chain(rank.map(|rank| (rank, index))).min();
-
-        if let Some((Rank::Ready, best)) = self.best {
-            self.unasked.retain(|index| *index < best);
-            self.in_flight.retain(|index| *index < best);
-        }
     }
 
     pub(super) fn has_ended(&self, now: Duration) -> bool {
@@ -72,13 +68,13 @@ impl Search {
         match self.best {
             Some((Rank::Member, _)) => true,
             Some((Rank::Ready, _)) => is_exhausted || now >= READY_TAKEN_AFTER,
-            Some((Rank::Answers, _)) => is_exhausted || now >= ANY_TAKEN_AFTER,
+            Some((Rank::Answers | Rank::OtherCluster, _)) => is_exhausted || now >= ANY_TAKEN_AFTER,
             None => is_exhausted,
         }
     }
 
-    pub(super) fn best(&self) -> Option<usize> {
-        self.best.map(|(_, index)| index)
+    pub(super) fn best(&self) -> Option<(Rank, usize)> {
+        self.best
     }
 }
 
@@ -102,16 +98,14 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_may_be_a_standby_waits_for_those_that_are_listed_before_it() {
+    fn a_node_that_may_be_a_standby_waits_for_a_member() {
         let mut search = Search::new(3, 0.0);
         while search.take_next().is_some() {}
 
-        search.record(2, Some(Rank::Ready));
-        assert!(!search.has_ended(Duration::ZERO));
-        search.record(1, Some(Rank::Ready));
+        search.record(0, Some(Rank::Ready));
         assert!(!search.has_ended(Duration::ZERO) && search.has_ended(READY_TAKEN_AFTER));
-        search.record(0, Some(Rank::Answers));
+        search.record(2, Some(Rank::Member));
         assert!(search.has_ended(Duration::ZERO));
-        assert_eq!(search.best(), Some(1));
+        assert_eq!(search.best(), Some((Rank::Member, 2)));
     }
 }

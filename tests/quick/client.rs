@@ -5,6 +5,7 @@
 
 mod lines;
 mod outcomes;
+mod other_cluster;
 mod put_many;
 mod released;
 mod released_types;
@@ -128,7 +129,7 @@ async fn a_write_whose_answer_is_lost_is_retried_with_its_id_and_applied_once() 
     let cluster = Cluster::new();
     cluster.fault(1, Fault::LoseAnswer);
     let id = put(&all(&cluster), "a").await.unwrap();
-    assert_eq!(cluster.take_calls(), "n1 write n2 write");
+    assert_eq!(cluster.take_calls(), "n1 write n3 status n3 write");
     assert_eq!(cluster.state().versions, [("a".into(), id)]);
 }
 

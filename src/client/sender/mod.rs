@@ -250,7 +250,8 @@ impl Sender {
             }
 
             let found = if is_silence(&address, &error, outcome.took) {
-                Box::pin(self.replace_silent(&address, Instant::now() - outcome.took, end)).await
+                Box::pin(self.replace_silent(&address, Instant::now() - outcome.took, end, &mut failures))
+                    .await
             } else {
                 None
             };

@@ -72,15 +72,15 @@ impl Sender {
     /// Makes a configured endpoint the entry node again if it is ready. Runs in its own task, so that an unresponsive node delays
     /// no request.
     ///
-    /// The configured endpoints decide which cluster is meant. But a client does not leave one of them for another cluster,
-    /// which may be the source of a promoted standby.
+    /// The first endpoint decides which cluster is meant; a later one may be a standby. But a client does not leave an endpoint
+    /// for another cluster, which may be the source of a promoted standby.
     pub(super) async fn return_if_ready(self, endpoint: String) {
         if self.channel.address_once(&endpoint).is_ready(self.options.attempt).await != Ok(true) {
             return;
         }
 
         let is_known = |status: NodeStatus| self.known_cluster().is_none_or(|known| known == status.cluster);
-        if !self.with_routes(|routes| routes.is_at_given())
+        if self.with_routes(|routes| routes.may_change_cluster_at(&endpoint))
             || self.status_once(&endpoint).await.is_ok_and(is_known)
         {
             self.with_routes(|routes| routes.return_to(&endpoint));

@@ -16,7 +16,11 @@ use quorate_base::env::tasks::spawn;
 use quorate_base::injected::is_injected;
 
 use super::Sender;
+use crate::attempts::Attempts;
 use crate::search::{Rank, Search, WAVE, WAVE_INTERVAL};
+
+/// A client does not return from another cluster, such as its standby. So it goes there only after so long a silence of its own.
+const OTHER_CLUSTER_AFTER_MS: u64 = 10_000;
 
 /// The last search of a client, which may still run.
 #[derive(Default)]
@@ -24,6 +28,7 @@ pub(super) struct LastSearch(Mutex<Option<Shared<BoxFuture<'static, SearchResult
 
 #[derive(Clone)]
 struct SearchResult {
+    /// The node for the next attempts. `None` if no node has answered.
     address: Option<String>,
     at: Instant,
 }
@@ -31,6 +36,7 @@ struct SearchResult {
 /// The best node of a search.
 pub(super) struct FoundNode {
     address: String,
+    rank: Rank,
     /// Set if the node is ready, and does not belong to another cluster.
     pub(super) status: Option<NodeStatus>,
 }
@@ -38,9 +44,16 @@ pub(super) struct FoundNode {
 impl Sender {
     /// The node for the next attempt, after the one that `began` at `silent` has got no answer. `None` if there is no choice, or
     /// no node answers until `end`. Cancel-safe.
-    pub(super) async fn replace_silent(&self, silent: &str, began: Instant, end: Instant) -> Option<String> {
+    pub(super) async fn replace_silent(
+        &self,
+        silent: &str,
+        began: Instant,
+        end: Instant,
+        failures: &mut Attempts,
+    ) -> Option<String> {
+        let now_ms = self.now_ms();
         let address_count = self.with_routes(|routes| {
-            routes.forget_leaders_at(silent);
+            routes.record_silence(silent, now_ms);
             routes.count()
         });
         if address_count <= 2 || is_injected("no-search") {
@@ -48,7 +61,10 @@ impl Sender {
         }
 
         let result = timeout_at(end, self.current_search(silent, began)).await.ok()?;
-        result.address.filter(|address| address != silent)
+        if result.address.is_none() {
+            self.addresses().iter().for_each(|address| failures.note_address(address));
+        }
+        result.address
     }
 
     /// The search that runs or has just found another node, or else a new one.
@@ -69,10 +85,17 @@ impl Sender {
     }
 
     async fn change_entry(self, silent: String) -> SearchResult {
-        let address = self.search(&silent).await.map(|found| found.address);
-        if let Some(address) = &address {
-            self.with_routes(|routes| routes.enter_at(address));
-        }
+        let found = self.search(&silent).await;
+        let now_ms = self.now_ms();
+        let address = found.map(|found| {
+            self.with_routes(|routes| {
+                if found.rank == Rank::OtherCluster && routes.silence_ms(now_ms) < OTHER_CLUSTER_AFTER_MS {
+                    return silent;
+                }
+                routes.enter_at(&found.address);
+                found.address
+            })
+        });
         SearchResult { address, at: Instant::now() }
     }
 
@@ -107,12 +130,12 @@ impl Sender {
             };
         }
 
-        let best = search.best()?;
+        let (rank, best) = search.best()?;
         let status = statuses.remove(&best);
         if let Some(status) = &status {
             self.with_routes(|routes| routes.observe(status));
         }
-        Some(FoundNode { address: addresses[best].clone(), status })
+        Some(FoundNode { address: addresses[best].clone(), rank, status })
     }
 
     /// Asks on a connection that is closed afterwards.
@@ -141,7 +164,7 @@ impl Sender {
         };
 
         match self.known_cluster() {
-            Some(known) if known != status.cluster => is_given.then_some(Rank::Answers),
+            Some(known) if known != status.cluster => is_given.then_some(Rank::OtherCluster),
             _ if !status.ready => Some(Rank::Answers),
             Some(_) => Some(Rank::Member),
             None if status.members.iter().any(|member| member.client_address == failed) => Some(Rank::Member),
