@@ -93,7 +93,11 @@ async fn put(address: &str, key: &str) -> Result<(), tonic::Status> {
 
 /// Files and directories that users other than the owner can access.
 fn readable_by_others(path: &Path) -> Vec<String> {
-    let metadata = fs::symlink_metadata(path).unwrap();
+    let metadata = match fs::symlink_metadata(path) {
+        // The node runs, and renames or removes files.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Vec::new(),
+        metadata => metadata.unwrap(),
+    };
     let mode = metadata.permissions().mode();
     let mut found = Vec::new();
     if mode & 0o077 != 0 {
