@@ -20,6 +20,7 @@
 //! not use it.
 
 mod flush_count;
+mod garbage;
 mod open;
 mod rewritable;
 
@@ -229,8 +230,9 @@ impl SledEngine {
         }
         let pairs = engine.database.range(start..end);
         let owned = move |pair: sled::Result<(sled::IVec, sled::IVec)>| {
-            pair.map(|(key, value)| (key.to_vec(), value.to_vec()))
-                .map_err(|error| engine.failed("scan", error))
+            let (key, value) = pair.map_err(|error| engine.failed("scan", error))?;
+            garbage::count(key.len() + value.len());
+            Ok((key.to_vec(), value.to_vec()))
         };
         if reverse { Box::new(pairs.rev().map(owned)) } else { Box::new(pairs.map(owned)) }
     }
@@ -249,6 +251,7 @@ impl SledEngine {
                 None => self.database.remove(&key),
             };
             let replaced = replaced.map_err(|error| self.failed("write", error))?;
+            garbage::count(key.len() + value_bytes.unwrap_or(0));
             tally.record_change(&key, replaced.map(|value| value.len()), value_bytes);
         }
         self.maybe_flush(bytes)
@@ -273,6 +276,7 @@ impl Engine for SledEngine {
         self.check()?;
         let value = self.database.get(key);
         let value = value.map_err(|error| self.failed("get", error))?;
+        garbage::count(value.as_ref().map_or(0, |value| value.len()));
         Ok(value.map(|value| value.to_vec()))
     }
 
@@ -324,6 +328,7 @@ impl Engine for SledEngine {
             stored.map_err(|error| self.failed("store the flush count", error))?;
         }
         let flushed = self.database.flush();
+        garbage::pass_on();
         flushed.map_err(|error| self.failed("flush", error))?;
         self.check_blobs()?;
         if is_due {
