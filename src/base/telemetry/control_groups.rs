@@ -70,15 +70,16 @@ impl ControlGroups {
 
     /// The lowest limit on memory.
     pub fn memory_limit_bytes(&self, read: ReadFile<'_>) -> Option<u64> {
-        let limits = self.memory.iter().flat_map(|group| {
-            let files: &[&str] = match group.version {
-                Version::One => &["memory.limit_in_bytes"],
-                // Above `memory.high`, the kernel slows the process down until it is useless.
-                Version::Two => &["memory.max", "memory.high"],
-            };
-            files.iter().filter_map(move |file| group.number(file, read))
+        let limits = self.memory.iter().flat_map(|group| match group.version {
+            // The second one includes the parents that are not mounted here.
+            Version::One => [
+                group.number("memory.limit_in_bytes", read),
+                group.entry("memory.stat", "hierarchical_memory_limit", read),
+            ],
+            // Above `memory.high`, the kernel slows the process down until it is useless.
+            Version::Two => [group.number("memory.max", read), group.number("memory.high", read)],
         });
-        limits.filter(|bytes| *bytes < UNLIMITED_BYTES_MIN).min()
+        limits.flatten().filter(|bytes| *bytes < UNLIMITED_BYTES_MIN).min()
     }
 
     /// All limits on processors. Each one has its own use, because other processes share the limit of a parent.
@@ -126,6 +127,12 @@ impl ControlGroups {
 impl Group {
     fn number(&self, file: &str, read: ReadFile<'_>) -> Option<u64> {
         read(&self.directory.join(file))?.trim().parse().ok()
+    }
+
+    /// A number in a file with lines such as `name 7`.
+    fn entry(&self, file: &str, name: &str, read: ReadFile<'_>) -> Option<u64> {
+        let text = read(&self.directory.join(file))?;
+        text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
     }
 }
 
@@ -221,6 +228,17 @@ mod tests {
         };
         assert_eq!(with("150000\n", "512\n"), (Some(512), vec![(1.5, 7)]));
         assert_eq!(with("-1\n", "9223372036854771712\n"), (None, vec![]));
+    }
+
+    #[test]
+    fn version_1_reports_the_limit_of_a_parent_that_is_not_mounted() {
+        let found = limits(&[
+            ("/proc/self/mountinfo", "4 0 0:4 /task/c /g ro - cgroup cgroup rw,memory\n"),
+            ("/proc/self/cgroup", "4:memory:/task/c\n"),
+            ("/g/memory.limit_in_bytes", "9223372036854771712\n"),
+            ("/g/memory.stat", "rss 7\nhierarchical_memory_limit 512\nhierarchical_memsw_limit 900\n"),
+        ]);
+        assert_eq!(found.0, Some(512));
     }
 
     #[test]
