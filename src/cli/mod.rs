@@ -13,6 +13,8 @@ pub mod host_names;
 mod manual_pages;
 pub mod decoders;
 pub mod verify;
+mod allocator;
+mod shared_memory;
 pub mod chaos;
 pub mod serve;
 pub mod dev;

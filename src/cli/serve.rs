@@ -25,6 +25,7 @@ use quorate_base::env::faults::{Faults, FaultsFile, POLL_INTERVAL};
 use quorate_base::env::files::keep_new_files_private;
 use quorate_base::env::tasks::offload;
 use quorate_base::telemetry::log;
+use quorate_base::telemetry::resources::{Resources, refuse_huge_pages};
 use quorate_server as server;
 use quorate_server::start::config;
 use quorate_server::start::config::flags::ServeFlags;
@@ -34,7 +35,7 @@ use quorate_server::start::options::LogFormat;
 use quorate_server::{Machine, Running, StartError};
 use quorate_tools::commands::common::failure::{EXIT_ERROR, Failure};
 
-use crate::cli::Cli;
+use crate::cli::{Cli, allocator};
 
 /// The node failed while running (`EX_SOFTWARE`). The log contains the reason.
 pub const EXIT_FATAL: u8 = 70;
@@ -88,6 +89,7 @@ pub fn make_data_directory(path: &Path) -> Result<(), Failure> {
 /// Runs a node until it is stopped or fails.
 pub async fn run(args: Args) -> Result<(), Failure> {
     keep_new_files_private();
+    let huge_pages = refuse_huge_pages();
     let unknown = unknown_variables(std::env::vars_os(), &known_variables()).map_err(invalid_options)?;
     let Loaded { options, warnings } = config::load_with_warnings(&args.flags).map_err(invalid_options)?;
     let format = match options.log_format {
@@ -96,6 +98,9 @@ pub async fn run(args: Args) -> Result<(), Failure> {
         LogFormat::Json => log::Format::Json,
     };
     log::install(&options.log, format).map_err(|error| Failure::bad_input(error.to_string()))?;
+    if let Err(error) = huge_pages {
+        info!(%error, "transparent huge pages not turned off; they can multiply the memory of the node");
+    }
     for variable in unknown {
         warn!(variable, "unknown environment variable ignored");
     }
@@ -109,6 +114,11 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     }
     let mut stops = Stops::listen(args.stop_on_stdin_close)?;
     info!(name = %options.name, data_dir = %options.data_dir.display(), version = env!("CARGO_PKG_VERSION"), "starting");
+    if let Some(limit_bytes) =
+        Resources::find().within(options.memory_bytes.map(|given| given.0)).memory_limit_bytes
+    {
+        allocator::keep_within(limit_bytes)?;
+    }
     let (machine, _failing) = machine(args.faults_file);
     let auto_join = options.auto_join;
     let mut running = tokio::select! {

@@ -113,6 +113,11 @@ pub trait Source: Send + Sync + 'static {
     fn for_one_watch(&self) -> Option<Arc<dyn Source>> {
         None
     }
+
+    /// Whether requests wait for memory. Missed changes then wait for no other part, whose page may need their memory.
+    fn lacks_memory(&self) -> bool {
+        false
+    }
 }
 
 /// When [`WatchBatch::resolved`] passes a change if other shards have no writes.
@@ -337,7 +342,11 @@ impl Watch {
         }
 
         let blocked_for = self.blocked_since.get_or_insert_with(Instant::now).elapsed();
-        if blocked_for < ORDER_WAIT_MAX { Timestamp::ZERO } else { Timestamp::MAX }
+        if blocked_for < ORDER_WAIT_MAX && !self.source.lacks_memory() {
+            Timestamp::ZERO
+        } else {
+            Timestamp::MAX
+        }
     }
 
     /// The timestamp up to which all parts have received their changes. `None` if one has not received its first answer.
@@ -409,9 +418,9 @@ impl Watch {
         Reader { source, wait: wait.min(wait_max), age_max, bytes_max }
     }
 
-    /// The first page of a part is small, since the number of parts is not known yet.
+    /// The first page of changes is small, since the number of parts is not known yet.
     fn page_bytes(&self, part: &Part) -> usize {
-        if part.state.resolved().is_none() {
+        if part.state.resolved().is_none() && !matches!(part.state, PartState::Scan(_)) {
             return PAGE_BYTES_MIN;
         }
 

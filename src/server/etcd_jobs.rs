@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use quorate_api::error::{Error, Result};
-use quorate_api::etcd::command::{Evaluated, evaluate};
+use quorate_api::etcd::command::{Evaluated, evaluate, value_bytes};
 use quorate_api::etcd::rights::check_leases;
 use quorate_api::etcd::txn::{Failure, History};
 use quorate_api::wire::proto::etcd::DeleteRangeResponse;
@@ -17,6 +17,9 @@ use quorate_api::wire::request::{EtcdAnswer, EtcdCommand, EtcdRequest, EtcdRespo
 use quorate_base::env::sync::Locked;
 use quorate_base::types::keyspace::KeyspaceName;
 use quorate_base::types::{KeyRange, RequestId};
+
+use crate::memory::abandoned::{Queued, Waiting};
+use crate::memory::budget::Budget;
 
 /// Requests that wait for a writer. Full: rejected as Overloaded; nothing was changed.
 const JOBS_WAITING_MAX: usize = 4_096;
@@ -33,12 +36,21 @@ pub(super) struct Job {
     reply: Option<oneshot::Sender<Result<EtcdAnswer>>>,
     /// What earlier revisions of the same request have deleted.
     deleted: DeleteRangeResponse,
+    _queued: Option<Queued>,
 }
 
 impl Job {
     /// A request of the writer itself.
     pub(super) fn own(id: RequestId, command: EtcdCommand, until: Instant) -> Job {
-        Job { id, command, until, foreign: Vec::new(), reply: None, deleted: DeleteRangeResponse::default() }
+        Job {
+            id,
+            command,
+            until,
+            foreign: Vec::new(),
+            reply: None,
+            deleted: DeleteRangeResponse::default(),
+            _queued: None,
+        }
     }
 
     /// A request of a client, and the end that receives its answer.
@@ -143,11 +155,14 @@ impl WriterQueue {
         (WriterQueue { running: running.clone(), first: sender }, WriterJobs { running, first })
     }
 
-    /// Asks the writer of a keyspace. Fails without effect unless this node leads the shard.
-    pub async fn ask(&self, request: EtcdRequest, until: Instant) -> Result<EtcdAnswer> {
+    /// Asks the writer of a keyspace. Fails without effect unless this node leads the shard. The request counts in `budget` if the call
+    /// is dropped before the writer has taken it.
+    pub async fn ask(&self, request: EtcdRequest, budget: &Budget, until: Instant) -> Result<EtcdAnswer> {
         let EtcdRequest { id, keyspace, command, foreign } = request;
+        let waiting = Waiting::new(budget, value_bytes(&command));
         let (job, answer) = Job::of_client(id, command, until);
-        self.send(keyspace, Job { foreign, ..job })?;
+        self.send(keyspace, Job { foreign, _queued: waiting.as_ref().map(Waiting::queued), ..job })?;
+
         let stopping = |_| Error::Unknown { request: id, reason: "the node is stopping".to_owned() };
         answer.await.map_err(stopping)?
     }

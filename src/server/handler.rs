@@ -19,8 +19,9 @@ use quorate_api::etcd::native;
 use quorate_api::wire::origin::Origin;
 use quorate_api::wire::request::{
     AdminRequest, AdminResponse, AppendRequest, AppendResponse, Call, InternalRequest, InternalResponse,
-    KeyRequest, KeyResponse, NodeStatus, RaftRequest, RaftResponse, Request, Response, Route, RoutingRequest,
-    RoutingResponse, Service, SnapshotHeader, SplitShard, StatusQuery, TransferLeader, TypedRequest,
+    KeyRequest, KeyResponse, KeyspaceRequest, NodeStatus, RaftRequest, RaftResponse, Request, Response,
+    Route, RoutingRequest, RoutingResponse, Service, SnapshotHeader, SplitShard, StatusQuery, TransferLeader,
+    TypedRequest,
 };
 use quorate_base::env::sync::Locked;
 use quorate_base::telemetry::metrics;
@@ -49,6 +50,9 @@ use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::keys::key_requests::{has_changed, serve_authorized, serve_keys};
 use crate::keys::{key_history, keyspace_driver, standby, transactions};
+use crate::memory::answer_sizes;
+use crate::memory::budgets::{Receiver, Wait};
+use crate::memory::room::{self, Attempt, Need};
 use crate::request::context::Context;
 use crate::request::forward::Local;
 use crate::request::inspection::inspect;
@@ -57,6 +61,8 @@ use crate::request::repeat::{Repeatable, repeat};
 /// How long a vote request waits for its replica. After a split, the new shard's first leader sends vote
 /// requests before all nodes have applied the split.
 const REPLICA_CREATION_WAIT: Duration = Duration::from_millis(200);
+/// The time that a read keeps for itself when it waits for memory.
+const READ_AFTER_WAIT: Duration = Duration::from_millis(200);
 
 /// The call is boxed, because each async function keeps two copies of its arguments.
 async fn answer(node: HostCell, caller: Caller, call: Box<Call>) -> Result<Response> {
@@ -169,6 +175,9 @@ fn check_cluster(named: Option<ClusterId>, host: &Host) -> Result<()> {
 
 fn serve<'a>(host: &'a Host, subject: &'a Subject, call: Box<Call>) -> BoxFuture<'a, Result<Response>> {
     let context = Context { subject, until: Instant::now() + call.deadline, is_forwarded: call.forwarded };
+    if let Some(need) = memory_needed(&call, context) {
+        return serve_read(host, call, need, context).boxed();
+    }
     if call.forwarded || !standby::may_refuse(host, &call.request) {
         return serve_by_kind(host, *call, context);
     }
@@ -177,6 +186,38 @@ fn serve<'a>(host: &'a Host, subject: &'a Subject, call: Box<Call>) -> BoxFuture
         standby::refuse_writes(host, context.until).await?;
         serve_by_kind(host, *call, context).await
     })
+}
+
+/// `None` unless the request returns values.
+fn memory_needed(call: &Call, context: Context<'_>) -> Option<Need> {
+    let (Request::Keys(request) | Request::Keyspace(KeyspaceRequest { request, .. })) = &call.request else {
+        return None;
+    };
+
+    // The caller should learn of the full budget, and not only of a timeout.
+    let until = context.until - (call.deadline / 8).min(READ_AFTER_WAIT);
+    Some(Need {
+        receiver: if context.is_forwarded { Receiver::Node } else { Receiver::Client },
+        bytes_max: answer_sizes::bound(request)?,
+        wait: if request.wait().is_zero() { Wait::Read { until } } else { Wait::Watch { until } },
+    })
+}
+
+async fn serve_read(host: &Host, call: Box<Call>, need: Need, context: Context<'_>) -> Result<Response> {
+    let read = |attempt| {
+        let mut call = Call::clone(&call);
+        if let Request::Keys(request) | Request::Keyspace(KeyspaceRequest { request, .. }) = &mut call.request
+            && let KeyRequest::WatchShard(watch) = request
+            && attempt == Attempt::Later
+        {
+            watch.wait = Duration::ZERO;
+        }
+        serve_by_kind(host, call, context)
+    };
+    let bytes_of =
+        |answer: &Response| if let Response::Keys(keys) = answer { answer_sizes::bytes(keys) } else { 0 };
+
+    Ok(room::fit(&host.budgets, need, read, bytes_of).await?.answer)
 }
 
 /// An async function has the size of its longest branch, which each request would allocate and copy, and each waiting watch
@@ -382,7 +423,9 @@ async fn serve_internal(host: &Host, request: InternalRequest, until: Instant) -
             InternalResponse::History(Box::new(host.history.locked().part(host.identity.node, &query)))
         }
         InternalRequest::Merge(request) => InternalResponse::Merge(host.merges.answer(request).await?),
-        InternalRequest::Etcd(request) => InternalResponse::Etcd(host.etcd.ask(*request, until).await?),
+        InternalRequest::Etcd(request) => {
+            InternalResponse::Etcd(host.etcd.ask(*request, &host.budgets.requests, until).await?)
+        }
         InternalRequest::ApplyStep(request) => {
             InternalResponse::ApplyStep(transactions::apply_step(host, &request, forwarded).await?)
         }

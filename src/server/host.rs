@@ -15,6 +15,7 @@ use quorate_api::wire::request::{
     NodeStatus, RaiseTimestamp, ReadableShard, ReplicaName, SplitShard, StatusQuery,
 };
 use quorate_base::env::tasks::offload;
+use quorate_base::types::inspection::MemoryBudget;
 use quorate_base::types::node::{DiskSpace, Identity, JoiningNode, Member};
 use quorate_base::types::report::{FEATURE_LEVEL_MIN, NodeReport, RELEASE_MIN};
 use quorate_base::types::request::{Mutation, Write, WriteKind};
@@ -56,6 +57,7 @@ use crate::etcd_jobs::WriterQueue;
 use crate::health::defrags::Defrags;
 use crate::health::readiness_state::Readiness;
 use crate::health::space::{Space, majority_has};
+use crate::memory::budgets::Budgets;
 use crate::transaction_jobs::Transactions;
 
 /// The parts of an open node that answer requests.
@@ -117,6 +119,8 @@ pub struct Host {
     pub audited_prefixes: AuditedPrefixes,
     /// The limits of callers and keyspaces.
     pub fair_use: FairUse,
+    /// The limits of memory.
+    pub budgets: Arc<Budgets>,
     /// The last hour of all nodes, for the console.
     pub history: Mutex<History>,
     /// Whether the node is ready.
@@ -128,6 +132,12 @@ pub struct Host {
 }
 
 impl Host {
+    /// What each budget of memory holds.
+    pub(crate) fn report_budgets(&self) -> Vec<MemoryBudget> {
+        let catch_ups = self.registry.shards().first().map(|replica| replica.reader().catch_up_budget());
+        self.budgets.report().into_iter().chain(catch_ups).collect()
+    }
+
     /// Rejects a write if a majority of the replicas has too little disk space. Deletes need less than puts.
     /// Called on the shard's leader.
     pub fn check_space(&self, replica: &Replica, write: &Write) -> Result<()> {

@@ -8,6 +8,7 @@ use quorate_cluster::node::members::formation_driver::{FormationHandle, starting
 
 use crate::diagnostics::slow_requests::SlowRequests;
 use crate::host::Host;
+use crate::memory::budgets::{BudgetSizes, Budgets};
 
 /// The open node, or the reason why it is not open yet. Clones share the state.
 #[derive(Clone, Default)]
@@ -15,6 +16,8 @@ pub struct HostCell {
     host: Arc<OnceLock<Host>>,
     formation: Arc<OnceLock<FormationHandle>>,
     pub(super) slow_requests: Arc<SlowRequests>,
+    /// The ports need them before the node is open.
+    pub(super) budgets: Arc<Budgets>,
 }
 
 impl HostCell {
@@ -22,6 +25,12 @@ impl HostCell {
     pub fn logging_slow_requests(at_least: Duration) -> HostCell {
         let slow_requests = Arc::new(SlowRequests::new(at_least));
         HostCell { slow_requests, ..HostCell::default() }
+    }
+
+    /// Sets other sizes than the default ones, before the cell is cloned.
+    #[must_use]
+    pub fn with_budgets(self, sizes: BudgetSizes) -> HostCell {
+        HostCell { budgets: Arc::new(Budgets::new(sizes)), ..self }
     }
 
     /// Enables requests that form the cluster.

@@ -5,6 +5,7 @@
 
 pub mod access;
 pub mod health;
+pub mod memory;
 pub mod etcd_jobs;
 pub mod transaction_jobs;
 pub mod admission;

@@ -6,7 +6,7 @@
 //! | input | limit |
 //! |---|---|
 //! | incomplete requests | `request_budget::BYTES_MAX` |
-//! | scans whose client does not read | `SCANS_OPEN_MAX`, times a page and the buffers of the HTTP/2 library |
+//! | scans whose client does not read | `SCANS_OPEN_MAX`, times two pages |
 //! | idle connections | `--client-connections-max`, each with two handles |
 //! | invalid protocol bytes, floods of frames | what one connection may allocate |
 //! | unknown ids and names, invalid lengths | the checks of the request handlers |

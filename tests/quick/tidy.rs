@@ -19,15 +19,7 @@ const HOMES: &[Home] = &[
     Home { names: &["lsm_tree"], paths: &["src/storage/engine/fjall/"] },
     Home { names: &["sled", "libc"], paths: &["src/storage/engine/sled.rs", "src/storage/engine/sled/"] },
     Home {
-        names: &[
-            "tonic",
-            "tonic_prost",
-            "tonic_health",
-            "tonic_reflection",
-            "tonic_types",
-            "prost",
-            "prost_types",
-        ],
+        names: &["tonic", "tonic_health", "tonic_reflection", "tonic_types", "prost", "prost_types"],
         paths: &["src/api/wire/", "src/server/ports/"],
     },
     Home { names: &["http_body"], paths: &["src/server/ports/"] },
@@ -54,6 +46,8 @@ const HOMES: &[Home] = &[
     Home { names: &["ring"], paths: &["src/tools/backup/s3/signature.rs", "src/tools/backup/keys.rs"] },
     Home { names: &["argon2"], paths: &["src/base/types/password.rs"] },
     Home { names: &["rcgen"], paths: &["src/tools/commands/security/cert/"] },
+    Home { names: &["tikv_jemalloc_sys"], paths: &["src/cli/allocator.rs"] },
+    Home { names: &["socket2"], paths: &["src/server/ports/accept.rs"] },
     Home { names: &["bincode"], paths: &["src/base/codec/"] },
     Home {
         names: &["axum"],
@@ -94,7 +88,8 @@ const VALUES: &[&str] =
 /// The only file that parses durations. Others may format them.
 const DURATION_HOME: &str = "src/base/types/duration.rs";
 
-const UNSAFE_HOMES: &[&str] = &["src/storage/engine/sled.rs", "src/cli/host_names.rs"];
+const UNSAFE_HOMES: &[&str] =
+    &["src/storage/engine/sled.rs", "src/cli/allocator.rs", "src/cli/host_names.rs"];
 
 /// Besides the packages, the folders in which a module uses only the modules that are declared above it.
 const ORDERED: &[&str] = &[
@@ -102,6 +97,7 @@ const ORDERED: &[&str] = &[
     "src/server/access",
     "src/server/health",
     "src/server/admission",
+    "src/server/memory",
     "src/server/diagnostics",
     "src/server/request",
     "src/server/readiness",

@@ -43,6 +43,7 @@ use quorate::types::{
     ClusterId, GroupId, Incarnation, Key, KeyRange, NodeId, Position, ReplicaId, RequestId, ShardId,
     Timestamp,
 };
+use quorate::wire::allowance::Allowance;
 use quorate::wire::channel::GrpcChannel;
 use quorate::wire::identity::IdentityCell;
 use quorate::wire::origin::Origin;
@@ -83,6 +84,7 @@ const CLUSTER_MS: u64 = 1_700_007_200_000;
 struct RecordingNode {
     calls: Mutex<Vec<Call>>,
     last_origin: Mutex<Origin>,
+    last_allowance: Mutex<Option<Allowance>>,
     keys: Mutex<BTreeMap<Bytes, Versioned>>,
     pages: AtomicUsize,
     taken: Arc<AtomicUsize>,
@@ -522,6 +524,7 @@ impl Service for RecordingService {
         async move {
             fake.calls.lock().unwrap().push(call.clone());
             *fake.last_origin.lock().unwrap() = Origin::current();
+            *fake.last_allowance.lock().unwrap() = Some(Allowance::current());
             if hangs(&call.request) {
                 fake.hanging.notify_one();
                 let sent =

@@ -24,6 +24,7 @@ use quorate::node::selfcheck;
 use quorate::server::health::readiness_state::Readiness;
 use quorate::server::health::space::Space;
 use quorate::server::host_cell::HostCell;
+use quorate::server::memory::budgets::BudgetSizes;
 use quorate::server::start::assembly::{Assembly, watch_readiness};
 use quorate::shard::ChangeLimits;
 use quorate::testkit::disk::CrashDisk;
@@ -194,7 +195,9 @@ impl Cluster {
         let lists = Arc::clone(&self.lists);
         let machine = self.machine(id);
         let clock = machine.clock.clone();
-        let (life, steps, handler) = (Lifetime::new(), Arc::new(Steps::default()), HostCell::default());
+        let (life, steps) = (Lifetime::new(), Arc::new(Steps::default()));
+        let budgets = if sizes.has_tiny_lists { BudgetSizes::tiny() } else { BudgetSizes::default() };
+        let handler = HostCell::default().with_budgets(budgets);
         let (opened, failure) = (Arc::default(), Arc::default());
         let node = Node {
             life: life.clone(),

@@ -101,7 +101,8 @@ pub struct Sizes {
     pub flush_ms: u64,
     /// Without a buffer, each write of the engine is a step, and can survive a crash before its flush.
     pub has_buffer: bool,
-    /// Whether a node lists only its last few changes, so that most watches must catch up.
+    /// Whether a node lists only its last few changes, so that most watches must catch up, and has a tiny budget for
+    /// answers, so that reads wait for it.
     pub has_tiny_lists: bool,
 }
 

@@ -23,6 +23,7 @@ use quorate::server::host_cell::HostCell;
 use quorate::types::log::Vote;
 use quorate::types::node::{DiskSpace, Member};
 use quorate::types::{GroupId, NodeId};
+use quorate::wire::allowance::Allowance;
 use quorate::wire::request::{
     APPENDS_IN_FLIGHT_MAX, AppendRequest, AppendResponse, Call, Channel, FormResponse, InternalRequest,
     InternalResponse, KeyRequest, RaftRequest, Request, Response, Route, RoutingRequest, Service,
@@ -419,6 +420,7 @@ impl Connection {
 async fn deliver(reached: &Reached, call: Call) -> Option<Result<Response>> {
     let (answered, answer) = oneshot::channel();
     let Reached { handler, introductions, life } = reached.clone();
+    let allowance = if call.forwarded { Allowance::current() } else { Allowance::UNLIMITED };
     tokio::spawn(life.run(async move {
         let response = match (&call.request, introductions) {
             (Request::Internal(InternalRequest::Form(request)), Some(introductions)) => {
@@ -431,7 +433,7 @@ async fn deliver(reached: &Reached, call: Call) -> Option<Result<Response>> {
                 };
                 Ok(Response::Internal(InternalResponse::Form(formed)))
             }
-            _ => handler.call(call).await,
+            _ => allowance.around(handler.call(call)).await,
         };
         let _ = answered.send(response);
     }));

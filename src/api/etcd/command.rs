@@ -6,7 +6,7 @@ use quorate_base::types::{Key, Timestamp, Value};
 
 use crate::etcd::names::{Change, Lease};
 use crate::etcd::overlay::StoredChange;
-use crate::etcd::txn::{Changes, Evaluation, Failure, History};
+use crate::etcd::txn::{Changes, Evaluation, Failure, History, put_bytes};
 use crate::etcd::{leases, names, txn};
 use crate::wire::proto::etcd::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
@@ -54,6 +54,20 @@ pub fn evaluate(state: &impl History, revision: i64, command: &EtcdCommand) -> R
         }
     };
     Ok(Evaluated { response, changes: evaluation.changes, rest })
+}
+
+/// The length of the values that a command can store.
+pub fn value_bytes(command: &EtcdCommand) -> usize {
+    match command {
+        EtcdCommand::Put(put) => put.value.len(),
+        EtcdCommand::Txn(request) => put_bytes(request),
+        EtcdCommand::DeleteRange(_)
+        | EtcdCommand::Compact(_)
+        | EtcdCommand::LeaseGrant(_)
+        | EtcdCommand::LeaseRevoke(_)
+        | EtcdCommand::LeaseKeepAlive(_)
+        | EtcdCommand::LeaseTimeToLive(_) => 0,
+    }
 }
 
 /// Whether the evaluation may take long, because it reads ranges.

@@ -442,6 +442,35 @@ pub fn reads_past(request: &TxnRequest) -> bool {
     })
 }
 
+/// The length of the values in both branches of a transaction.
+pub(super) fn put_bytes(request: &TxnRequest) -> usize {
+    let bytes = requests(request).map(|request| match request {
+        Request::RequestPut(put) => put.value.len(),
+        Request::RequestTxn(nested) => put_bytes(nested),
+        Request::RequestRange(_) | Request::RequestDeleteRange(_) => 0,
+    });
+    bytes.sum()
+}
+
+/// Whether a transaction changes nothing, so that it can be repeated.
+pub fn only_reads(request: &TxnRequest) -> bool {
+    requests(request).all(|request| match request {
+        Request::RequestRange(_) => true,
+        Request::RequestTxn(nested) => only_reads(nested),
+        Request::RequestPut(_) | Request::RequestDeleteRange(_) => false,
+    })
+}
+
+/// Whether the answer to a transaction can have many keys of one range.
+pub fn returns_ranges(request: &TxnRequest) -> bool {
+    requests(request).any(|request| match request {
+        Request::RequestRange(range) => !range.range_end.is_empty() && !range.count_only && range.limit != 1,
+        Request::RequestDeleteRange(delete) => !delete.range_end.is_empty() && delete.prev_kv,
+        Request::RequestTxn(nested) => returns_ranges(nested),
+        Request::RequestPut(_) => false,
+    })
+}
+
 /// Whether a transaction reads or deletes more than single keys.
 pub fn reads_ranges(request: &TxnRequest) -> bool {
     let compares = request.compare.iter().any(|compare| !compare.range_end.is_empty());

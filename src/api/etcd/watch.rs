@@ -11,7 +11,7 @@ use crate::wire::proto::etcd::watch_create_request::FilterType;
 use crate::wire::proto::etcd::{Event, KeyValue, ResponseHeader, WatchCreateRequest, WatchResponse};
 
 /// Bytes after which a response ends, or a part of it with `fragment`.
-const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
+pub const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Watch {
@@ -82,9 +82,9 @@ impl Batch {
         self.events.extend(events);
     }
 
-    /// Whether the response should be sent before further revisions are added.
-    pub fn is_full(&self) -> bool {
-        self.bytes >= RESPONSE_BYTES_MAX
+    /// The length of the events, approximately.
+    pub fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Whether there are no events.
@@ -182,7 +182,7 @@ mod tests {
             let watch = Watch::new(7, &request, 1);
             let mut batch = Batch::default();
             batch.add(vec![put("a", 600 * 1024), put("b", 600 * 1024)]);
-            assert!(batch.is_full());
+            assert!(batch.bytes() >= RESPONSE_BYTES_MAX);
             let responses = batch.into_responses(&watch, 5);
             assert_eq!(responses.iter().map(|response| response.fragment).collect::<Vec<_>>(), expected);
             assert_eq!(responses.iter().map(|response| response.events.len()).sum::<usize>(), 2);

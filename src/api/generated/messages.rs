@@ -4131,6 +4131,25 @@ pub struct SlowedCaller {
     #[prost(uint64, tag = "3")]
     pub refused: u64,
 }
+/// A part of a node's memory that limits what clients can make it hold.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemoryBudget {
+    /// What it holds, such as "requests" or "large_answers".
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its size.
+    #[prost(uint64, tag = "2")]
+    pub limit_bytes: u64,
+    /// What it holds now. Answers that exist already can exceed the size.
+    #[prost(uint64, tag = "3")]
+    pub used_bytes: u64,
+    /// The requests that have waited for it since the start of the node.
+    #[prost(uint64, tag = "4")]
+    pub waited: u64,
+    /// The requests that were refused because it was full.
+    #[prost(uint64, tag = "5")]
+    pub refused: u64,
+}
 /// The last token of a user, which expires soon or has just expired.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExpiringToken {
@@ -4211,6 +4230,12 @@ pub struct InspectResponse {
     /// count once.
     #[prost(uint32, tag = "22")]
     pub times_deposed: u32,
+    /// Its budgets. Empty for nodes up to 0.8.0.
+    #[prost(message, repeated, tag = "23")]
+    pub budgets: ::prost::alloc::vec::Vec<MemoryBudget>,
+    /// The connections that it has closed since its start, because they took no answer while a budget was full.
+    #[prost(uint64, tag = "24")]
+    pub closed_readers: u64,
 }
 /// Begins a rewrite of a node's engine, or asks for its result.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6286,6 +6311,9 @@ pub mod forward_request {
         /// A number for the user or address that has sent the request to the sender. Default: none.
         #[prost(fixed64, tag = "7")]
         pub origin: u64,
+        /// The sender has no memory for a longer answer to a read. Default: no limit.
+        #[prost(uint64, tag = "9")]
+        pub answer_bytes_max: u64,
         /// Exactly one field is set.
         #[prost(oneof = "frame::Body", tags = "3, 4, 5, 6, 8")]
         pub body: ::core::option::Option<frame::Body>,

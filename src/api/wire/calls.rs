@@ -9,6 +9,7 @@ use tonic::{Code, Status, transport};
 use quorate_base::types::{ClusterId, Key};
 
 use crate::error::{Error, Result};
+use crate::wire::allowance::Allowance;
 use crate::wire::connector::MESSAGE_BYTES_MAX;
 use crate::wire::convert::{
     access, admin, cluster, defrag, etcd, history, inspection, kv, merges, placement, recovery, required,
@@ -449,6 +450,7 @@ impl Outgoing {
             let value = AsciiMetadataValue::from_static("1");
             request.metadata_mut().insert(FORWARDED_HEADER, value);
             Origin::current().add_to(request.metadata_mut());
+            Allowance::current().add_to(request.metadata_mut());
         }
         let left = self.deadline.saturating_duration_since(Instant::now());
         request.set_timeout(left.max(Duration::from_millis(1)));

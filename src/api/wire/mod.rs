@@ -32,6 +32,7 @@ pub mod token;
 pub mod http_client;
 pub mod trace;
 pub mod origin;
+pub mod allowance;
 pub mod connector;
 mod client_connectors;
 pub mod streams;

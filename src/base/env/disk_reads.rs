@@ -11,6 +11,9 @@ use crate::telemetry::metrics;
 
 /// Reads in progress. Full: further ones wait, in the order of their arrival.
 pub const READS_MAX: usize = 64;
+/// Reads in progress whose memory no budget counts. Each can have a value of the greatest length before it notices. Full: further
+/// ones wait.
+const UNCLAIMED_READS_MAX: usize = 16;
 /// Reads of a list that share a thread, if there are more than threads.
 const READS_IN_A_ROW_MAX: usize = 8;
 /// Starting a thread costs more processor time than a read. So each thread gets reads that take about this long together.
@@ -38,11 +41,15 @@ impl EarlyReads {
 #[derive(Clone)]
 pub struct DiskReads {
     permits: Arc<Semaphore>,
+    unclaimed_permits: Arc<Semaphore>,
 }
 
 impl Default for DiskReads {
     fn default() -> DiskReads {
-        DiskReads { permits: Arc::new(Semaphore::new(READS_MAX)) }
+        DiskReads {
+            permits: Arc::new(Semaphore::new(READS_MAX)),
+            unclaimed_permits: Arc::new(Semaphore::new(UNCLAIMED_READS_MAX)),
+        }
     }
 }
 
@@ -50,7 +57,12 @@ impl DiskReads {
     /// Like [`offload`], within the limit. Cancel-safe: a read that has begun keeps its permit until it ends.
     pub async fn run<T: Send + 'static>(&self, read: impl FnOnce() -> T + Send + 'static) -> T {
         metrics::disk_reads(1);
-        self.with_permit(read).await
+        offload_within(&self.permits, read).await
+    }
+
+    /// Like [`offload`], for a read whose memory no budget counts. Cancel-safe in the same way.
+    pub async fn run_unclaimed<T: Send + 'static>(&self, read: impl FnOnce() -> T + Send + 'static) -> T {
+        offload_within(&self.unclaimed_permits, read).await
     }
 
     /// Returns when all reads are done. Only as many wait at once as there are permits, so a long list does not keep other
@@ -64,14 +76,17 @@ impl DiskReads {
             let row = reads.split_off(reads.len().saturating_sub(length));
             rows.push(move || row.into_iter().for_each(|read| read()));
         }
-        stream::iter(rows).for_each_concurrent(READS_MAX, |row| self.with_permit(row)).await;
+        stream::iter(rows).for_each_concurrent(READS_MAX, |row| offload_within(&self.permits, row)).await;
     }
+}
 
-    async fn with_permit<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        let permit = Arc::clone(&self.permits).acquire_owned().await.expect("the semaphore is never closed");
-        // The permit returns with the result. So the limit also bounds the values that their callers have not taken yet.
-        offload(move || (work(), permit)).await.0
-    }
+async fn offload_within<T: Send + 'static>(
+    permits: &Arc<Semaphore>,
+    read: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    let permit = Arc::clone(permits).acquire_owned().await.expect("the semaphore is never closed");
+    // The permit returns with the result. So the limit also bounds the values that their callers have not taken yet.
+    offload(move || (read(), permit)).await.0
 }
 
 #[cfg(test)]

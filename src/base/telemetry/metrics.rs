@@ -20,7 +20,7 @@ use metrics::{Counter, Gauge, Histogram};
 
 use crate::telemetry::latest;
 use crate::telemetry::metrics::declarations::*;
-use crate::types::inspection::DiskParts;
+use crate::types::inspection::{DiskParts, MemoryBudget};
 
 #[cfg(feature = "output")]
 pub use exporter::{install, render, render_log_syncs, upkeep};
@@ -330,6 +330,18 @@ pub fn disk_parts(parts: &DiskParts) {
     for (part, bytes) in parts.named() {
         metrics::gauge!(DISK_USED, "part" => part).set(bytes as f64);
     }
+}
+
+/// Records the state of the budgets, and the number of connections that were closed for them.
+pub fn memory_budgets(budgets: &[MemoryBudget], closed_readers: u64) {
+    for budget in budgets {
+        let label = [("budget", budget.name.clone())];
+        metrics::gauge!(BUDGET_LIMIT, &label).set(budget.limit_bytes as f64);
+        metrics::gauge!(BUDGET_USED, &label).set(budget.used_bytes as f64);
+        metrics::counter!(BUDGET_WAITS, &label).absolute(budget.waited);
+        metrics::counter!(BUDGET_REFUSALS, &label).absolute(budget.refused);
+    }
+    metrics::counter!(READERS_CLOSED).absolute(closed_readers);
 }
 
 #[cfg(test)]

@@ -24,10 +24,22 @@ impl Resources {
         }
     }
 
+    /// The same with a further limit on memory.
+    #[must_use]
+    pub fn within(self, limit_bytes: Option<u64>) -> Resources {
+        Resources { memory_limit_bytes: self.memory_limit_bytes.into_iter().chain(limit_bytes).min(), ..self }
+    }
+
     /// The limit or the memory of the machine, whichever is less.
     pub fn memory_bytes(&self) -> Option<u64> {
         self.memory_limit_bytes.into_iter().chain(self.machine_bytes).min()
     }
+}
+
+/// Keeps the kernel from giving this process transparent huge pages. The allocator has four arenas for each core, and each would
+/// round its memory up to such pages of 2 MiB.
+pub fn refuse_huge_pages() -> std::io::Result<()> {
+    Ok(rustix::thread::disable_transparent_huge_pages(true)?)
 }
 
 fn total_bytes(meminfo: &str) -> Option<u64> {

@@ -62,6 +62,30 @@ pub struct Inspection {
     pub failed_conditions: KeySample,
     /// The callers that it has held back in the last minute.
     pub slowed_callers: Vec<SlowedCaller>,
+    /// Empty for nodes up to 0.8.0.
+    pub budgets: Vec<MemoryBudget>,
+}
+
+/// A part of a node's memory that limits what clients can make it hold.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct MemoryBudget {
+    /// Such as `requests` or `large_answers`.
+    pub name: String,
+    pub limit_bytes: u64,
+    /// Answers that exist already can exceed the limit.
+    pub used_bytes: u64,
+    /// The requests that have waited for it since the start of the node.
+    pub waited: u64,
+    /// The requests that were refused because it was full.
+    pub refused: u64,
+}
+
+impl MemoryBudget {
+    /// A budget that has delayed no request.
+    pub fn new(name: &str, limit_bytes: u64, used_bytes: u64) -> MemoryBudget {
+        MemoryBudget { name: name.to_owned(), limit_bytes, used_bytes, waited: 0, refused: 0 }
+    }
 }
 
 /// Counts since the start of a node.
@@ -78,6 +102,8 @@ pub struct NodeTotals {
     pub processor_periods: u64,
     /// Those of them in which it had to wait because of the limit.
     pub throttled_periods: u64,
+    /// Connections that it has closed, because they took no answer while a budget was full.
+    pub closed_readers: u64,
 }
 
 /// The allocated bytes in a data directory.

@@ -50,6 +50,8 @@ use quorate_tools::commands::common::global::parse_time;
 use quorate_tools::commands::common::progress::TimedProgress;
 use quorate_tools::commands::common::render::counted;
 
+use crate::cli::shared_memory;
+
 /// The exit code of a run that failed, was aborted or is inconclusive.
 const EXIT_NO_RESULT: u8 = EXIT_UNREACHABLE;
 /// A shorter run has no time for a fault and the recovery from it.
@@ -266,7 +268,9 @@ fn start_processes(
     directory: &Directory,
 ) -> std::io::Result<Nodes> {
     let binary = std::env::current_exe()?;
-    let flags = SERVE_FLAGS.iter().map(ToString::to_string);
+    shared_memory::maybe_warn(count);
+    let flags =
+        SERVE_FLAGS.iter().map(ToString::to_string).chain(shared_memory::flags(count).into_iter().flatten());
     let flags = flags.chain(engine.map(|engine| format!("--engine={engine}"))).collect();
     Nodes::processes(binary, count, directory.path.clone(), flags, seed)
 }

@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use self::cluster::Cluster;
 use self::plan::Plan;
+use crate::cli::shared_memory;
 use quorate_base::env::files::{DiskFiles, Files, keep_new_files_private};
 use quorate_server::start::options::DECLARATIONS;
 use quorate_tools::commands::common::context::Context;
@@ -111,6 +112,7 @@ async fn run_lasting(args: &Args) -> Result<(), Failure> {
     plan.create_certificates()?;
     plan.find_optional_ports();
     plan.save()?;
+    shared_memory::maybe_warn(plan.nodes.into());
 
     let mut cluster = Cluster::start(Arc::new(plan))?;
     let outcome = cluster.run_until_stopped(found).await;

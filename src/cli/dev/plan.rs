@@ -13,6 +13,7 @@ use quorate_tools::commands::security::cert::now_s;
 use quorate_tools::commands::security::cert::store::Store;
 
 use super::Args;
+use crate::cli::shared_memory;
 
 /// Client port of the first node.
 const BASE_PORT: u16 = 7_400;
@@ -249,14 +250,16 @@ impl Plan {
             ("--listen-node", self.address(node_index, Port::Node).to_string()),
             ("--listen-http", self.address(node_index, Port::Http).to_string()),
             ("--log-format", "text".into()),
-            // The nodes share the machine with each other and with the developer's programs.
-            ("--cache-bytes", "64MiB".into()),
         ];
         let tls = self.node_tls_dir(node_index).map(|dir| ("--tls-dir", dir.display().to_string()));
         let engine = self.engine.clone().map(|engine| ("--engine", engine));
         let mut arguments = vec!["serve".to_owned(), "--stop-on-stdin-close".to_owned()];
         for (flag, value) in options.into_iter().chain(tls).chain(engine) {
             arguments.extend([flag.to_owned(), value]);
+        }
+        match shared_memory::flags(self.nodes.into()) {
+            Some(flags) => arguments.extend(flags),
+            None => arguments.push(shared_memory::cache_flag(u64::MAX)),
         }
         if self.api.contains(&node_index) {
             arguments.extend(["--listen-api".to_owned(), self.address(node_index, Port::Api).to_string()]);

@@ -18,6 +18,7 @@ use quorate_tools::commands::common::failure::Failure;
 use super::plan::{NODES_DEFAULT, PORTS_PER_NODE, Plan, Port};
 use super::temporary_nodes::TemporaryNodes;
 use super::{Args, control};
+use crate::cli::shared_memory;
 
 /// Runs the cluster until the input is closed or a signal arrives, and then removes it.
 pub(super) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
@@ -33,6 +34,7 @@ pub(super) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let addresses = reserved.iter().map(TcpSocket::local_addr).collect::<io::Result<_>>()?;
     let plan = Plan::temporary(args, dir.path(), addresses);
     plan.create_certificates()?;
+    shared_memory::maybe_warn(plan.nodes.into());
 
     let mut nodes = TemporaryNodes::new(&plan);
     let outcome = tokio::select! {

@@ -19,7 +19,6 @@ const WAIT_MAX: Duration = Duration::from_secs(20);
 /// shard must still reach back to that timestamp afterwards.
 const SNAPSHOT_MAX: Duration = Duration::from_secs(60);
 const PAGE_KEYS: u32 = 1_000;
-const PAGE_BYTES: u32 = 1024 * 1024;
 
 /// A part of the key space.
 #[derive(Debug, Clone)]
@@ -95,7 +94,7 @@ pub(super) struct Reader {
     pub(super) wait: Duration,
     /// See [`WatchShard::age_max`].
     pub(super) age_max: Duration,
-    /// See [`WatchShard::bytes_max`].
+    /// See [`WatchShard::bytes_max`]. Also limits a page of the current keys.
     pub(super) bytes_max: u32,
 }
 
@@ -177,7 +176,7 @@ impl Reader {
         let scan = Scan {
             range: if *is_hash { KeyRange::ALL } else { part.range.intersect(&unread) },
             keys_max: PAGE_KEYS,
-            bytes_max: PAGE_BYTES,
+            bytes_max: self.bytes_max,
             reverse: false,
             keys_only: false,
             read: ReadKind::Linearizable,

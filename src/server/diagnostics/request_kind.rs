@@ -1,6 +1,7 @@
 //! The kinds and outcomes of requests in the metrics. Pure.
 
 use quorate_api::error::Error;
+use quorate_api::wire::allowance::Allowance;
 use quorate_api::wire::request::{InternalRequest, KeyRequest, KeyspaceRequest, Request};
 use quorate_base::telemetry::metrics::{Outcome, RequestKind};
 use quorate_base::types::request::{Write, WriteKind};
@@ -58,6 +59,8 @@ pub(crate) fn outcome_of<T>(result: &Result<T, Error>) -> Outcome {
         ) => Outcome::Elsewhere,
         Err(Error::Unauthenticated { .. } | Error::PermissionDenied { .. }) => Outcome::Denied,
         Err(Error::Unavailable { .. }) => Outcome::Unavailable,
+        // The node that has forwarded the read asks again.
+        Err(error) if Allowance::is_exceeded(error) => Outcome::Elsewhere,
         Err(Error::Overloaded { .. }) => Outcome::Overloaded,
         Err(Error::NoSpace { .. } | Error::KeyspaceFull { .. }) => Outcome::NoSpace,
         Err(Error::Timeout { .. }) => Outcome::Timeout,

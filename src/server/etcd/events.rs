@@ -2,24 +2,30 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
+use tokio::time::Instant;
 
 use quorate_api::error::{Error, Result};
 use quorate_api::etcd::names::Change;
-use quorate_api::etcd::watch::{Batch, Watch, event};
+use quorate_api::etcd::watch::{Batch, RESPONSE_BYTES_MAX, Watch, event};
 use quorate_api::wire::proto::etcd::{Event, KeyValue};
 use quorate_base::types::Timestamp;
 
 use crate::etcd::EtcdApi;
-use crate::etcd::feed::{Feed, Revision};
+use crate::etcd::feed::{Feed, LISTS_PER_READ, Revision, revision_bytes};
 use crate::etcd::missed_records::MissedRecords;
+use crate::memory::budgets::{Receiver, Wait};
+use crate::memory::room::{self, Need};
 
 /// Records that are read concurrently for one stream.
 const RECORDS_AT_ONCE: usize = 16;
 /// A watch with more unsent events is behind.
 const PROMPT_EVENTS_MAX: usize = 32;
+/// After this wait for memory, a stream checks whether it must end.
+const WAIT_MAX: Duration = Duration::from_secs(20);
 /// Records replaced longer ago than this may be gone. History is kept for 10 minutes.
 const HISTORY_MS: u64 = 9 * 60 * 1_000;
 
@@ -45,19 +51,53 @@ pub(super) struct EventReader {
     missed: MissedRecords,
 }
 
+/// The result of a read.
+pub(super) struct Events {
+    pub(super) batch: Batch,
+    /// The next revision to read.
+    pub(super) next: i64,
+    /// For the next read.
+    pub(super) reader: EventReader,
+}
+
 impl EventReader {
     pub(super) fn new(api: EtcdApi) -> EventReader {
         EventReader { api, revisions: VecDeque::new(), missed: MissedRecords::default() }
     }
 
-    /// The events for one response from a revision on, and the next revision to read. `from` must not fall between calls.
+    /// The events for one response from a revision on, when the budget for answers has room for them. `from` must not fall between
+    /// calls.
     pub(super) async fn read(
-        &mut self,
+        self,
         feed: &Feed,
         watch: &Watch,
         from: i64,
         head: i64,
-    ) -> Result<(Batch, i64), Missing> {
+    ) -> Result<Events, Missing> {
+        let api = self.api.clone();
+        let mut kept = Some(self);
+        let read = |_attempt| {
+            let reader = kept.take().unwrap_or_else(|| EventReader::new(api.clone()));
+            reader.read_now(feed, watch, from, head).map(|read| match read {
+                Ok(events) => Ok(Some(events)),
+                Err(Missing::Compacted) => Ok(None),
+                Err(Missing::Unreadable(error)) => Err(error),
+            })
+        };
+        let bytes_of =
+            |events: &Option<Events>| events.as_ref().map_or(0, |it| it.batch.bytes() + it.reader.bytes());
+
+        let wait = Wait::Watch { until: Instant::now() + WAIT_MAX };
+        let need = Need { receiver: Receiver::Client, bytes_max: 2 * RESPONSE_BYTES_MAX, wait };
+        room::fit(api.budgets(), need, read, bytes_of).await?.answer.ok_or(Missing::Compacted)
+    }
+
+    /// The memory of what it has read in advance.
+    pub(super) fn bytes(&self) -> usize {
+        self.revisions.iter().map(|revision| revision_bytes(revision)).sum::<usize>() + self.missed.bytes()
+    }
+
+    async fn read_now(mut self, feed: &Feed, watch: &Watch, from: i64, head: i64) -> Result<Events, Missing> {
         self.read_lists(feed, from, head).await?;
 
         let unsent = self.revisions.iter().flat_map(|revision| wanted(watch, revision));
@@ -69,17 +109,21 @@ impl EventReader {
         }
 
         let mut batch = Batch::default();
+        let bytes_enough = room::page_bytes(RESPONSE_BYTES_MAX);
         let mut next = from;
         let mut events = self.events(watch, count);
         for revision in self.revisions.range(..count) {
             let changes = wanted(watch, revision).count();
             batch.add(events.by_ref().take(changes).try_collect().await?);
             next += 1;
-            if batch.is_full() {
+            if batch.bytes() >= bytes_enough {
                 break;
             }
         }
-        Ok((batch, next))
+
+        drop(events);
+        while self.revisions.pop_front_if(|revision| revision.number < next).is_some() {}
+        Ok(Events { batch, next, reader: self })
     }
 
     /// Makes `from` the first revision.
@@ -89,7 +133,7 @@ impl EventReader {
             return Ok(());
         }
 
-        self.revisions = match feed.recent(from, head) {
+        self.revisions = match feed.recent(from, head.min(from + i64::from(LISTS_PER_READ))) {
             Some(recent) => recent.into(),
             None => {
                 let stored = self.api.lists_from(from, head).await?.ok_or(Missing::Compacted)?;

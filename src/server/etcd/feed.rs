@@ -25,11 +25,12 @@ use quorate_storage::shard::interests::{Interests, StreamNumber};
 
 use crate::etcd::EtcdApi;
 use crate::etcd::keys::scan;
+use crate::memory::budgets::CacheShare;
 
 /// Revisions whose lists are kept in memory. Streams that are further behind read the stored lists.
 const RECENT_MAX: usize = 65_536;
 const RECENT_BYTES_MAX: usize = 16 * 1024 * 1024;
-const LISTS_PER_READ: u32 = 1_000;
+pub(super) const LISTS_PER_READ: u32 = 1_000;
 const READ_BYTES_MAX: u32 = 4 * 1024 * 1024;
 const READ_MAX: Duration = Duration::from_secs(2);
 /// Replaced records are kept for 10 minutes. The difference is the time that a client has to use the answer.
@@ -62,6 +63,8 @@ struct FeedState {
     head: Option<i64>,
     recent: VecDeque<Arc<Revision>>,
     recent_bytes: usize,
+    /// Set while the feed runs. It can be less than [`RECENT_BYTES_MAX`].
+    share: Option<CacheShare>,
     interests: Interests,
     /// For each stream the first revision that concerns it and that it has not taken.
     streams: BTreeMap<StreamNumber, watch::Sender<Option<i64>>>,
@@ -89,6 +92,7 @@ impl Feed {
         state.streams.insert(number, sender);
         if !state.is_running {
             state.is_running = true;
+            state.share = Some(api.budgets().share_of_etcd_caches());
             spawn(Arc::clone(self).run(api.clone()));
         }
         Subscription { feed: Arc::clone(self), number, ranges: Vec::new(), news }
@@ -170,6 +174,7 @@ impl Feed {
         let is_unused = state.streams.is_empty();
         if is_unused {
             state.is_running = false;
+            state.share = None;
             state.head = None;
             state.recent.clear();
             state.recent_bytes = 0;
@@ -247,7 +252,9 @@ impl FeedState {
     fn remember(&mut self, revision: Revision) {
         self.recent_bytes += revision_bytes(&revision);
         self.recent.push_back(Arc::new(revision));
-        while self.recent.len() > RECENT_MAX || self.recent_bytes > RECENT_BYTES_MAX {
+
+        let bytes_max = self.share.as_ref().map_or(usize::MAX, CacheShare::bytes).min(RECENT_BYTES_MAX);
+        while self.recent.len() > RECENT_MAX || self.recent_bytes > bytes_max {
             let Some(oldest) = self.recent.pop_front() else { return };
             self.recent_bytes -= revision_bytes(&oldest);
         }
@@ -260,7 +267,7 @@ fn up_to_gap(first: i64, mut lists: Vec<Revision>) -> Vec<Revision> {
     lists
 }
 
-fn revision_bytes(revision: &Revision) -> usize {
+pub(super) fn revision_bytes(revision: &Revision) -> usize {
     let changes = revision.changes.iter().map(|change| change.key().len() + size_of::<Change>());
     size_of::<Revision>() + changes.sum::<usize>()
 }

@@ -21,10 +21,11 @@ use quorate_base::types::{Key, KeyRange, Timestamp};
 pub(super) const SEGMENT_KEYS: usize = 256;
 /// A segment that grows beyond this multiple is forgotten. The next count divides its range again.
 const GROWTH_MAX: i64 = 4;
-/// Memory for the segments: enough for 20 million keys of 60 bytes. Full: further ranges are counted each time.
-const SEGMENTS_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Memory for the creations and deletions. Full: the oldest ones go, and ranges at their revisions are counted again.
-const CHANGES_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// The memory of all counts of a keyspace, unless the node has less.
+///
+/// A quarter is for the segments: enough for 20 million keys of 60 bytes. Full: further ranges are counted each time. Half is for the
+/// creations and deletions. Full: the oldest ones go, and ranges at their revisions are counted again.
+const BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Revisions whose changes are added in one step.
 const REVISIONS_AT_ONCE: i64 = 1_000;
 /// Revisions with fixed counts, which together get the memory for segments once more. Full: the first ones go.
@@ -78,6 +79,8 @@ pub(super) struct KeyspaceCounts {
 #[derive(Debug)]
 struct KeyCounts {
     segment_keys: usize,
+    /// That of all counts of the keyspace.
+    bytes_max: usize,
     /// By their first keys. They do not overlap.
     segments: BTreeMap<Key, Segment>,
     segments_bytes: usize,
@@ -91,6 +94,11 @@ struct KeyCounts {
 impl KeyspaceCounts {
     pub(super) fn new(revision: i64, segment_keys: usize) -> KeyspaceCounts {
         KeyspaceCounts { followed: KeyCounts::new(revision, segment_keys), fixed: VecDeque::new() }
+    }
+
+    /// Limits the memory from the next change on.
+    pub(super) fn set_bytes_max(&mut self, bytes: usize) {
+        self.followed.bytes_max = bytes.min(BYTES_MAX);
     }
 
     /// How long a count should wait for missing changes: about the time that they would save. `None`: not at all.
@@ -120,7 +128,7 @@ impl KeyspaceCounts {
         fixed.add_keys(range, keys, revision);
         self.fixed.push_back(fixed);
 
-        while self.fixed.len() > FIXED_MAX || self.fixed_bytes() > SEGMENTS_BYTES_MAX {
+        while self.fixed.len() > FIXED_MAX || self.fixed_bytes() > self.followed.bytes_max / 4 {
             self.fixed.pop_front();
         }
     }
@@ -172,6 +180,7 @@ impl KeyCounts {
     fn new(revision: i64, segment_keys: usize) -> KeyCounts {
         KeyCounts {
             segment_keys,
+            bytes_max: BYTES_MAX,
             segments: BTreeMap::new(),
             segments_bytes: 0,
             known: Revisions { after: revision, up_to: revision },
@@ -198,7 +207,7 @@ impl KeyCounts {
         }
 
         for segment in fixed.segments.into_values() {
-            if !self.overlaps(&segment.range) && self.segments_bytes <= SEGMENTS_BYTES_MAX {
+            if !self.overlaps(&segment.range) && self.segments_bytes <= self.bytes_max / 4 {
                 self.insert(segment);
             }
         }
@@ -211,11 +220,11 @@ impl KeyCounts {
 
         self.changes_bytes += changes.iter().map(CountChange::bytes).sum::<usize>();
         self.changes.extend(changes);
-        self.forget_while(|counts, _| counts.changes_bytes > CHANGES_BYTES_MAX);
+        self.forget_while(|counts, _| counts.changes_bytes > counts.bytes_max / 2);
     }
 
     fn add_keys(&mut self, range: &KeyRange, keys: &[Key], revision: i64) {
-        if self.overlaps(range) || self.segments_bytes > SEGMENTS_BYTES_MAX {
+        if self.overlaps(range) || self.segments_bytes > self.bytes_max / 4 {
             return;
         }
         // A slice of a page would keep the whole page in memory.

@@ -25,6 +25,8 @@ use crate::etcd::key_counts::{CachedPrefix, CountChange, KeyspaceCounts, Revisio
 use crate::etcd::keys::scan;
 use crate::etcd::range::{COUNTED_PER_PAGE, Head, PAGE_BYTES_MAX, PAGE_MAX};
 use crate::etcd::{EtcdApi, Inner};
+use crate::memory::budgets::{Budgets, CacheShare};
+use crate::memory::room::without_keeping;
 
 /// A range with fewer keys than so many segments is read faster than it is kept current.
 const SEGMENTS_MIN: usize = 4;
@@ -51,6 +53,7 @@ pub(super) struct SharedCounts {
 struct CacheEntry {
     counts: KeyspaceCounts,
     used: Instant,
+    share: CacheShare,
 }
 
 impl SharedCounts {
@@ -64,16 +67,19 @@ impl SharedCounts {
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut KeyspaceCounts) -> T) -> Option<T> {
-        self.cache.locked().as_mut().map(|entry| work(&mut entry.counts))
+        self.cache.locked().as_mut().map(|entry| {
+            entry.counts.set_bytes_max(entry.share.bytes());
+            work(&mut entry.counts)
+        })
     }
 
     /// Records a use. Returns whether it is the first one.
-    fn keep(&self, revision: i64) -> bool {
+    fn keep(&self, revision: i64, budgets: &Budgets) -> bool {
         let (mut cache, used) = (self.cache.locked(), Instant::now());
         let is_first = cache.is_none();
         let counts =
             cache.take().map_or_else(|| KeyspaceCounts::new(revision, self.segment_keys), |it| it.counts);
-        *cache = Some(CacheEntry { counts, used });
+        *cache = Some(CacheEntry { counts, used, share: budgets.share_of_etcd_caches() });
         is_first
     }
 
@@ -110,7 +116,7 @@ impl EtcdApi {
             let known = self.known_beginning(&range, at.revision);
             count += known.keys;
             let Some(unknown) = known.unknown else { break };
-            let (read, keys) = self.first_keys(unknown, at.as_of).await?;
+            let (read, keys) = without_keeping(self.first_keys(unknown, at.as_of)).await?;
             count += keys.len() as i64;
             if count >= (SEGMENTS_MIN * counts.segment_keys) as i64 {
                 self.use_counts(at.revision);
@@ -142,7 +148,7 @@ impl EtcdApi {
 
     /// Records a use of the counts. The first one creates them at this revision.
     fn use_counts(&self, revision: i64) {
-        if self.0.counts.keep(revision) {
+        if self.0.counts.keep(revision, self.budgets()) {
             spawn(follow(Arc::downgrade(&self.0), Arc::clone(&self.0.counts.changes_wanted)));
         }
     }

@@ -24,6 +24,7 @@ use crate::host_cell::HostCell;
 use crate::keys::key_requests::ask_keys;
 use crate::keys::keyspace::KeyMapper;
 use crate::keys::keyspace_driver::has_keys;
+use crate::memory::budgets::Budgets;
 use crate::request::context::Context;
 
 /// How long one step of a deletion is tried.
@@ -53,6 +54,10 @@ impl StoredKeys {
 
     pub(super) fn host(&self) -> Result<&Host> {
         self.0.host.get()
+    }
+
+    pub(super) fn budgets(&self) -> &Arc<Budgets> {
+        &self.0.host.budgets
     }
 
     pub(super) fn keyspace(&self) -> &Arc<Keyspace> {

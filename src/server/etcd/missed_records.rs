@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::debug;
 
-use quorate_api::error::Result;
+use quorate_api::error::{Error, Result};
 use quorate_api::etcd::names;
 use quorate_api::etcd::names::Record;
 use quorate_api::wire::proto::etcd::KeyValue;
@@ -17,6 +17,7 @@ use quorate_base::types::{Key, KeyRange, Timestamp};
 
 use crate::etcd::feed::Revision;
 use crate::etcd::keys::StoredKeys;
+use crate::memory::answer_sizes::ITEM_BYTES;
 
 /// How long a request waits at a replica that is behind the lists.
 const WAIT: Duration = Duration::from_secs(1);
@@ -56,6 +57,7 @@ impl MissedRecords {
                 self.versions = next.versions.into_iter().filter_map(of_user).collect();
                 self.up_to = next.up_to;
             }
+            Err(error @ Error::Overloaded { .. }) => return Err(error),
             // Records that were never replaced can be read at any age, but not in this way.
             Err(error) => {
                 debug!(%error, "the records for a late watch are read one by one");
@@ -63,6 +65,11 @@ impl MissedRecords {
             }
         }
         Ok(self.up_to)
+    }
+
+    /// The memory of the versions.
+    pub(super) fn bytes(&self) -> usize {
+        self.versions.iter().map(|version| version.bytes() + ITEM_BYTES).sum()
     }
 
     /// The record that a put of this revision has stored.

@@ -24,13 +24,11 @@
 //! | `apis.rs` | selects the keyspace by host name |
 //! | `writers.rs`, `writer.rs`, `session.rs` | start the writers, take the token, and order the changes |
 //! | `range.rs` | answers reads on any node, from one consistent snapshot |
-//! | `answer_budget.rs` | limits the memory of large answers |
 //! | `key_counts.rs`, `key_counts_driver.rs` | count the keys of long ranges without reading them again |
 //! | `feed.rs`, `watch.rs` | read new revisions, and send their events to watchers |
 //! | `events.rs`, `missed_records.rs` | read the events of one watch |
 //! | `rights.rs`, `users.rs`, `users_driver.rs` | check callers, and manage users and roles |
 
-pub(crate) mod answer_budget;
 mod counting;
 mod defrag;
 mod events;
@@ -87,10 +85,12 @@ use crate::etcd::leader_checks::LeaderChecks;
 use crate::etcd::range::Head;
 use crate::host::Host;
 use crate::keys::keyspace_driver;
+use crate::memory::budgets::Budgets;
 use crate::request::context::Context;
 use crate::request::repeat::{Repeatable, repeat};
 
 pub use apis::EtcdApis;
+pub(crate) use range::wait_for_memory;
 pub(crate) use users::{Users, UsersChange, UsersError};
 pub(crate) use watch::{StreamEnd, WatchStream};
 pub use writers::Writers;
@@ -144,6 +144,11 @@ impl EtcdApi {
 
     fn feed(&self) -> Arc<Feed> {
         Arc::clone(&self.0.feed)
+    }
+
+    /// The budgets of the node.
+    pub(crate) fn budgets(&self) -> &Arc<Budgets> {
+        self.0.keys.budgets()
     }
 
     fn now_ms(&self) -> u64 {
@@ -295,7 +300,7 @@ impl EtcdApi {
         let forwarded = || InternalRequest::etcd(Box::new(request.clone()));
         let here = |replica: Replica| async move {
             replica.group().leading()?;
-            host.etcd.ask(request.clone(), until).await
+            host.etcd.ask(request.clone(), &host.budgets.requests, until).await
         };
         match repeat(Repeatable::Change, context, lost, || host.answer(anchor, forwarded, context, here))
             .await?

@@ -14,13 +14,16 @@ use quorate_api::wire::proto::etcd::{
 use quorate_api::wire::request::{EtcdRefusal, Page, Scan};
 use quorate_base::env::sync::Locked;
 use quorate_base::telemetry::metrics::RequestKind;
+use quorate_base::types::keyspace::ETCD_RECORD_BYTES_MAX;
 use quorate_base::types::request::{KeyValue as StoredValue, ReadKind};
 use quorate_base::types::{KeyRange, Timestamp};
 
 use crate::etcd::EtcdApi;
-use crate::etcd::answer_budget::{ANSWERS_BYTES_MAX, AnswerBudget, Reservation};
 use crate::etcd::counting::CountedRequest;
 use crate::etcd::keys::scan;
+use crate::memory::answer_sizes::ITEM_BYTES;
+use crate::memory::budgets::{Receiver, Wait};
+use crate::memory::room::{self, Attempt, Fitted, Need};
 
 const PAGE_KEYS_MAX: usize = 1_000;
 pub(super) const PAGE_BYTES_MAX: u32 = 2 * 1024 * 1024;
@@ -30,7 +33,9 @@ pub(super) const COUNTED_PER_PAGE: u32 = 10_000;
 const ANSWER_BYTES_MAX: usize = 512 * 1024 * 1024;
 /// An answer to a request with a limit ends after this many bytes. The client continues as after the limit.
 const LIMITED_ANSWER_BYTES: usize = 32 * 1024 * 1024;
-/// An answer is read up to this length without the budget, so that small reads never wait for large ones.
+/// A read is refused after it has waited so long for memory. Kubernetes allows this time for a list.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+/// An answer is read in short pages up to this length, so that it does not claim the memory of a long one.
 const SMALL_ANSWER_BYTES: u32 = 256 * 1024;
 /// How long one page may take. As in etcd, a long list may take longer than any other request.
 pub(super) const PAGE_MAX: Duration = super::REQUEST_MAX;
@@ -47,30 +52,48 @@ pub(crate) struct Head {
 }
 
 impl EtcdApi {
-    /// Reads a range for a caller in this process, which shares no budget with others.
+    /// Reads a range for a caller in this process.
     pub async fn range(
         &self,
         request: &RangeRequest,
         until: Instant,
     ) -> Result<Result<RangeResponse, EtcdRefusal>> {
-        self.range_within(request, &mut AnswerBudget::new(ANSWERS_BYTES_MAX).reservation(), until).await
+        Ok(self.fitted_range(request, until).await?.answer)
     }
 
-    /// Reads a range. A large answer waits until `memory` has grown to its length.
-    pub(crate) async fn range_within(
+    /// Reads a range. A large answer waits until the budget has room for it.
+    pub(crate) async fn fitted_range(
         &self,
         request: &RangeRequest,
-        memory: &mut Reservation,
         until: Instant,
-    ) -> Result<Result<RangeResponse, EtcdRefusal>> {
+    ) -> Result<Fitted<Result<RangeResponse, EtcdRefusal>>> {
         let counted = CountedRequest::begin(RequestKind::EtcdRange, until);
-        counted.end(self.answer_range(request, memory, until).await)
+        let need = Need {
+            receiver: Receiver::Client,
+            bytes_max: if request.range_end.is_empty() {
+                ETCD_RECORD_BYTES_MAX
+            } else {
+                2 * PAGE_BYTES_MAX as usize
+            },
+            wait: wait_for_memory(),
+        };
+        let read = |attempt| match attempt {
+            Attempt::First => self.answer_range(request, until),
+            Attempt::Later => self.answer_range(request, self.until(None)),
+        };
+
+        let mut exemption = None;
+        let fitted = room::fit(self.budgets(), need, read, bytes_of).await;
+        let answer = counted.end(fitted.map(|fitted| {
+            exemption = fitted.exemption;
+            fitted.answer
+        }))?;
+        Ok(Fitted { answer, exemption })
     }
 
     async fn answer_range(
         &self,
         request: &RangeRequest,
-        memory: &mut Reservation,
         until: Instant,
     ) -> Result<Result<RangeResponse, EtcdRefusal>> {
         if let Err(refusal) = check::range(request) {
@@ -90,7 +113,7 @@ impl EtcdApi {
                 Err(refusal) => return Ok(Err(refusal)),
             };
             attempts -= 1;
-            match self.read(request, memory, head.revision, as_of).await {
+            match self.read(request, head.revision, as_of).await {
                 Err(error) if error.is_history_lost() && as_of != head.as_of => {
                     return Ok(Err(EtcdRefusal::Compacted));
                 }
@@ -202,13 +225,7 @@ impl EtcdApi {
         Ok((record.transpose()?, page.as_of))
     }
 
-    async fn read(
-        &self,
-        request: &RangeRequest,
-        memory: &mut Reservation,
-        revision: i64,
-        as_of: Timestamp,
-    ) -> Result<RangeResponse> {
+    async fn read(&self, request: &RangeRequest, revision: i64, as_of: Timestamp) -> Result<RangeResponse> {
         let range = names::records(&names::requested_range(&request.key, &request.range_end));
         let bytes_enough = if is_page(request) { LIMITED_ANSWER_BYTES } else { usize::MAX };
         let mut selection = Selection::new(request);
@@ -218,7 +235,7 @@ impl EtcdApi {
             left.take_if(|_| selection.keys_wanted() > 0 && selection.bytes() < bytes_enough)
         {
             let keys_max = selection.keys_wanted().min(PAGE_KEYS_MAX) as u32;
-            let bytes_max = reserve_page(memory, selection.bytes()).await?;
+            let bytes_max = next_page_bytes(selection.bytes())?;
             let scan =
                 Scan { reverse: selection.is_reverse(), ..scan(range, keys_max, bytes_max, Some(as_of)) };
             let page = self.page(scan, Instant::now() + PAGE_MAX).await?;
@@ -282,14 +299,24 @@ impl EtcdApi {
     }
 }
 
-/// Waits until an answer of this length may grow by a page. Returns the length of that page.
-async fn reserve_page(memory: &mut Reservation, answer_bytes: usize) -> Result<u32> {
+/// How long a request of an etcd client waits for memory, from now on.
+pub(crate) fn wait_for_memory() -> Wait {
+    Wait::Read { until: Instant::now() + WAIT_MAX }
+}
+
+/// Lets an answer of this length grow by a page. Returns the length of that page.
+fn next_page_bytes(answer_bytes: usize) -> Result<u32> {
     if answer_bytes < SMALL_ANSWER_BYTES as usize {
         return Ok(SMALL_ANSWER_BYTES);
     }
 
-    Box::pin(memory.grow_to(answer_bytes + PAGE_BYTES_MAX as usize)).await?;
+    room::grow_list(answer_bytes + PAGE_BYTES_MAX as usize)?;
     Ok(PAGE_BYTES_MAX)
+}
+
+fn bytes_of(answer: &Result<RangeResponse, EtcdRefusal>) -> usize {
+    let kvs = answer.iter().flat_map(|response| &response.kvs);
+    kvs.map(|kv| kv.key.len() + kv.value.len() + ITEM_BYTES).sum()
 }
 
 /// Adds stored records to a selection.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{Stream, StreamExt};
+use futures::{FutureExt as _, Stream, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
@@ -15,10 +15,11 @@ use quorate_api::wire::proto::etcd::{WatchCreateRequest, WatchRequest, WatchResp
 use quorate_base::telemetry::traffic::OpenWatches;
 use quorate_base::types::Timestamp;
 
-use crate::etcd::events::{EventReader, Missing};
+use crate::etcd::events::{EventReader, Events, Missing};
 use crate::etcd::feed::{Deleted, Feed, Subscription};
 use crate::etcd::range::Head;
 use crate::etcd::{EtcdApi, leader_checks};
+use crate::memory::budgets::Receiver;
 
 /// Watches of one stream. Further ones are refused.
 const WATCHES_MAX: usize = 10_000;
@@ -123,7 +124,19 @@ impl WatchStream {
     async fn send(&self, response: WatchResponse) -> Result<(), StreamEnd> {
         let header = self.api.header(response.header);
         let response = WatchResponse { header, ..response };
+
+        // With little memory, only one response waits.
+        if !self.api.budgets().is_ample(Receiver::Client) {
+            drop(self.responses.reserve_many(self.responses.max_capacity()).await);
+        }
         self.responses.send(response).await.map_err(|_| StreamEnd::Closed)
+    }
+
+    fn count_until_sent(&self, responses: &mut [WatchResponse], bytes: usize) {
+        let last_event = responses.last_mut().and_then(|response| response.events.last_mut());
+        if let Some(last) = last_event.and_then(|event| event.kv.as_mut()) {
+            self.api.budgets().count_while_kept(Receiver::Client, bytes, &mut last.key);
+        }
     }
 
     async fn create(&mut self, request: WatchCreateRequest) -> Result<(), StreamEnd> {
@@ -208,20 +221,28 @@ impl WatchStream {
 
     /// Sends the events of a watch. Nothing before `first` concerns it, except what it has not read yet.
     async fn deliver_to(&mut self, id: i64, first: i64) -> Result<(), StreamEnd> {
-        let mut reader = EventReader::new(self.api.clone());
+        let mut kept = None;
         while let (Some(watch), Some(head)) = (self.watches.get(&id), self.feed.head()) {
             let from = watch.next.max(first);
             if from > head {
                 return Ok(());
             }
-            match reader.read(&self.feed, watch, from, head).await {
-                Ok((batch, next)) => {
+            let reader = kept.take().unwrap_or_else(|| EventReader::new(self.api.clone()));
+            match reader.read(&self.feed, watch, from, head).boxed().await {
+                Ok(Events { batch, next, reader }) => {
+                    let _read_ahead = self.api.budgets().count_answer(Receiver::Client, reader.bytes());
+                    kept = Some(reader);
+
                     let watch = self.watches.get_mut(&id).expect("only this task removes watches");
                     watch.next = next;
                     if batch.is_empty() {
                         continue;
                     }
-                    for response in batch.into_responses(&watch.clone(), next - 1) {
+
+                    let bytes = batch.bytes();
+                    let mut responses = batch.into_responses(&watch.clone(), next - 1);
+                    self.count_until_sent(&mut responses, bytes);
+                    for response in responses {
                         self.send(response).await?;
                     }
                 }
@@ -302,8 +323,6 @@ async fn ticks(every: Duration) -> tokio::time::Interval {
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt;
-
     use super::*;
     use crate::etcd::EtcdApis;
     use crate::host_cell::HostCell;

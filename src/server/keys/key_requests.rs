@@ -10,12 +10,14 @@
 
 use std::future::{pending, ready};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all, try_join_all};
 use tokio::time::{Instant, timeout_at};
 
 use quorate_api::error::{Error, Result};
+use quorate_api::wire::convert::kv::check_batch_answer;
 use quorate_api::wire::request::{
     BatchGet, ConsistentSnapshot, Get, HoldKeys, InternalRequest, KeyRequest, KeyResponse, ReadChanges, Scan,
     TypedRequest,
@@ -36,6 +38,8 @@ use crate::admission::growth::Growth;
 use crate::host::Host;
 use crate::keys::transactions::Extent;
 use crate::keys::{scan_part, transactions, watch_shard};
+use crate::memory::abandoned::Waiting;
+use crate::memory::room::{Part, read_part};
 use crate::request::context::Context;
 use crate::request::forward::Local;
 use crate::request::repeat::{Repeatable, repeat};
@@ -60,7 +64,7 @@ pub(crate) fn serve_authorized<'a>(
     request: AuthorizedRequest,
     context: Context<'a>,
 ) -> BoxFuture<'a, Result<KeyResponse>> {
-    let request = request.into_inner();
+    let mut request = request.into_inner();
     if let Err(error) = check_available(host, &request) {
         return ready(Err(error)).boxed();
     }
@@ -78,7 +82,14 @@ pub(crate) fn serve_authorized<'a>(
         | KeyRequest::HoldHistory(_) => Repeatable::Read,
     };
 
+    let budget = if context.is_forwarded { &host.budgets.forwarded_requests } else { &host.budgets.requests };
+    let waiting =
+        if let KeyRequest::Write(write) = &mut request { Waiting::for_write(budget, write) } else { None };
+
     Box::pin(async move {
+        // In this order, the request is dropped first, so that a write which has ended does not count.
+        let _waiting = waiting;
+        let request = request;
         let lost = host.readiness.majority_lost(|| check_majority(host, &request));
         let response = repeat(repeatable, context, lost, || attempt(host, &request, context)).await?;
 
@@ -250,16 +261,8 @@ async fn answer_here(
             let (found, answered) = replica.get(get.clone()).await?;
             Ok(KeyResponse::Get(found, answered))
         }
-        KeyRequest::BatchGet(get) => {
-            let (found, answered) = replica.batch_get(get.clone()).boxed().await?;
-            Ok(KeyResponse::BatchGet(found, vec![answered]))
-        }
-        KeyRequest::Scan(scan) => {
-            let shard = scan_part::range_with(replica.reader().descriptor(), &scan.anchor().key())?;
-            let part = scan_part::part_in_shard(scan, &shard);
-            let page = replica.scan(part.clone()).boxed().await?;
-            Ok(KeyResponse::Scan(scan_part::combined_page(scan, &part, page)))
-        }
+        KeyRequest::BatchGet(get) => read_part(Part::of(request), read_batch(replica, get)).boxed().await,
+        KeyRequest::Scan(scan) => read_part(Part::of(request), read_page(replica, scan)).boxed().await,
         KeyRequest::Write(write) => {
             // Only the leader's disk space counts.
             if replica.leads() {
@@ -283,10 +286,7 @@ async fn answer_here(
             Ok(KeyResponse::Write(answer, answered))
         }
         KeyRequest::ReadChanges(wanted) => {
-            let shard = scan_part::range_with(replica.reader().descriptor(), &wanted.range.start)?;
-            let part = ReadChanges { range: wanted.range.intersect(&shard), ..wanted.clone() };
-            let page = replica.changes(part).boxed().await?;
-            Ok(KeyResponse::ReadChanges(scan_part::combined_changes(&wanted.range, &shard, page)))
+            read_part(Part::of(request), read_changes(replica, wanted)).boxed().await
         }
         KeyRequest::KeyHistory(_) => {
             Err(Error::Internal("no replica answers a request for a history".to_owned()))
@@ -305,6 +305,25 @@ async fn answer_here(
             Ok(KeyResponse::HoldHistory(Box::new(shard)))
         }
     }
+}
+
+async fn read_batch(replica: &Replica, get: &BatchGet) -> Result<KeyResponse> {
+    let (found, answered) = replica.batch_get(get.clone()).await?;
+    Ok(KeyResponse::BatchGet(found, vec![answered]))
+}
+
+async fn read_page(replica: &Replica, scan: &Scan) -> Result<KeyResponse> {
+    let shard = scan_part::range_with(replica.reader().descriptor(), &scan.anchor().key())?;
+    let part = scan_part::part_in_shard(scan, &shard);
+    let page = replica.scan(part.clone()).await?;
+    Ok(KeyResponse::Scan(scan_part::combined_page(scan, &part, page)))
+}
+
+async fn read_changes(replica: &Replica, wanted: &ReadChanges) -> Result<KeyResponse> {
+    let shard = scan_part::range_with(replica.reader().descriptor(), &wanted.range.start)?;
+    let part = ReadChanges { range: wanted.range.intersect(&shard), ..wanted.clone() };
+    let page = replica.changes(part).await?;
+    Ok(KeyResponse::ReadChanges(scan_part::combined_changes(&wanted.range, &shard, page)))
 }
 
 /// Whether the answer belongs to another write with the same id. `applied` is the shard's last timestamp before this
@@ -415,14 +434,20 @@ async fn read_missing(host: &Host, batch: &Mutex<BatchRead>, context: Context<'_
         Some(shard.map_or_else(|| KeyRange::of_key(key), |shard| shard.range))
     });
 
+    let bytes = AtomicUsize::new(0);
     let answers = groups.iter().map(|group| async {
         let (request, answer_of) = KeyRequest::batch_get(group.get.clone()).split();
-        answer_of(attempt(host, &request, context).await?)
+        let answer = attempt(host, &request, context).await.and_then(answer_of);
+
+        // Each shard can return as much as the whole answer may have, so the other reads end now.
+        let values = answer.iter().flat_map(|(found, _)| found).flatten();
+        let more: usize = values.map(|found| found.value.len()).sum();
+        check_batch_answer(bytes.fetch_add(more, Ordering::Relaxed) + more).map(|()| answer)
     });
 
     // Keep the results that follow the first error too, so that a retry reads only the missing keys.
     let mut outcome = Ok(());
-    for (group, answer) in groups.iter().zip(join_all(answers).await) {
+    for (group, answer) in groups.iter().zip(try_join_all(answers).await?) {
         match answer {
             Ok((found, answered)) => batch.locked().take(group, found, answered)?,
             Err(error) => outcome = outcome.and(Err(error)),

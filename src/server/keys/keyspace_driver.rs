@@ -1,7 +1,7 @@
 //! Serves requests that name a keyspace, by sending requests for stored keys.
 
-use futures::FutureExt as _;
-use futures::future::join_all;
+use futures::stream::FuturesOrdered;
+use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::Instant;
 
 use quorate_api::error::{Error, Result};
@@ -281,11 +281,14 @@ async fn read_buckets(
         if spans.is_empty() {
             return Ok(());
         }
-        let parts = spans.iter().map(|span| {
-            let range = span.clone();
-            read(host, Scan { range, ..scan.clone() }, context)
-        });
-        for (span, page) in spans.iter().zip(join_all(parts).await) {
+
+        // Dropped when the page is full, so that the other buckets take no memory.
+        let mut parts = FuturesOrdered::new();
+        for span in &spans {
+            parts.push_back(read(host, Scan { range: span.clone(), ..scan.clone() }, context));
+        }
+        for span in &spans {
+            let page = parts.next().await.expect("each span has a read");
             let page = match page {
                 Ok(page) => page,
                 // The items read so far are returned, and the next page continues after them.

@@ -9,6 +9,7 @@ use futures::FutureExt as _;
 use tokio::time::Instant;
 
 use quorate_api::error::{Error, Result};
+use quorate_api::wire::allowance::Allowance;
 use quorate_api::wire::request::{KeyRequest, RaiseTimestamp, recoveries};
 use quorate_base::types::read::{WatchShard, WatchedShard};
 use quorate_base::types::{Key, KeyRange, Timestamp};
@@ -18,6 +19,7 @@ use quorate_storage::shard::watch::NextVersions;
 
 use crate::host::Host;
 use crate::keys::scan_part;
+use crate::memory::room;
 use crate::request::context::Context;
 
 /// Reads the versions from the replica here, which may follow another leader. The short steps are boxed, so that a waiting
@@ -38,7 +40,7 @@ pub(crate) async fn watch(
         None => replica.begin_watch(&range).boxed().await?,
         Some(after) => {
             check_not_lost(replica, &range, after).boxed().await?;
-            match replica.watch(&range, after, wanted.bytes_max as usize, wait, until).await? {
+            match replica.watch(&range, after, || page_bytes(wanted), wait, until).await? {
                 Watched::Next(next)
                     if next.versions.is_empty() && next.up_to < replica.time_ago(wanted.age_max) =>
                 {
@@ -49,6 +51,11 @@ pub(crate) async fn watch(
         }
     };
     Ok(WatchedShard { versions: next.versions, up_to: next.up_to, end })
+}
+
+/// The length of the next page. It depends on the memory that is free when the changes exist.
+fn page_bytes(wanted: &WatchShard) -> usize {
+    room::page_bytes(wanted.bytes_max as usize).min(Allowance::current().0)
 }
 
 /// Replaces an empty answer whose timestamp is older than [`WatchShard::age_max`].
@@ -69,7 +76,7 @@ async fn renew(
 
     // The new entry may have removed the history between the two timestamps.
     replica.begin_watch(range).await?;
-    Ok(replica.watch(range, old.up_to, wanted.bytes_max as usize, Duration::ZERO, until).await?.into_next())
+    Ok(replica.watch(range, old.up_to, || page_bytes(wanted), Duration::ZERO, until).await?.into_next())
 }
 
 /// A watch continues at a timestamp that a shard with these keys has reached. If the shard is not there, a recovery has lost

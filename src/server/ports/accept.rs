@@ -5,7 +5,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::future::Future;
-use std::io;
+use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -13,6 +13,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::{Stream, stream};
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -29,14 +30,18 @@ use quorate_base::telemetry::metrics;
 use quorate_base::telemetry::metrics::Port;
 use quorate_base::types::caller::Caller;
 
+use crate::memory::readers::{Connection, Readers};
 use crate::ports::gathering::Gathering;
 
 /// Pause after a failed accept, for example when no file descriptor is free.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The length of the HTTP/2 connection preface. tonic checks whether a client is alive only after the preface
-/// has arrived.
-const PREFACE_BYTES: usize = 24;
+/// The bytes that the kernel keeps for a client that does not read. It would keep 4 MiB, which count in the limit of a container
+/// too, and hide the progress of a slow reader. Bytes on their way are not limited.
+const UNSENT_IN_KERNEL_MAX: u32 = 64 * 1024;
+
+/// The HTTP/2 connection preface. tonic checks whether a client is alive only after it has arrived.
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// How long a client may take to send the preface.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -88,14 +93,16 @@ pub struct Peer {
     pub caller: Caller,
     /// The limit that the connection exceeds. Its calls are rejected.
     pub exceeded_limit: Option<Limit>,
+    /// Counts its unsent answers.
+    pub connection: Arc<Connection>,
 }
 
 /// The open connections of a port. Each has a second handle of its socket here, to close it.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Sockets(Arc<Mutex<OpenSockets>>);
 
-#[derive(Debug)]
 struct OpenSockets {
+    readers: Arc<Readers>,
     limit: Limit,
     last_number: u64,
     cut_off: bool,
@@ -107,8 +114,9 @@ struct OpenSockets {
 
 impl Sockets {
     /// Accepts up to `limit` connections, and some more to reject their calls.
-    pub fn with_limit(limit: Limit) -> Sockets {
+    pub fn with_limit(limit: Limit, readers: Arc<Readers>) -> Sockets {
         Sockets(Arc::new(Mutex::new(OpenSockets {
+            readers,
             limit,
             last_number: 0,
             cut_off: false,
@@ -128,6 +136,18 @@ impl Sockets {
         }
     }
 
+    /// Lets the node close a connection that does not read its answers.
+    fn add_reader(&self, number: u64) -> Arc<Connection> {
+        let readers = Arc::clone(&self.0.locked().readers);
+        let sockets = self.clone();
+        readers.add(move || {
+            if let Some(handle) = sockets.0.locked().handles.get(&number) {
+                // The connection may have ended already.
+                let _ = handle.shutdown(Shutdown::Both);
+            }
+        })
+    }
+
     /// Counts a connection and completes its handshake.
     async fn take(
         self,
@@ -144,7 +164,13 @@ impl Sockets {
             (open.limit.port, open.add(handle)?)
         };
         let (number, exceeded_limit) = added;
+        let connection = self.add_reader(number);
         let registration = Registration { number, sockets: self };
+        if port != Port::Nodes {
+            // Some sandboxes lack the option. Only the kernel then keeps more.
+            let _ = SockRef::from(&socket).set_tcp_notsent_lowat(UNSENT_IN_KERNEL_MAX);
+        }
+
         let accepted = tls::accept::accept(tls.as_ref(), port, socket).await;
         if let (Err(error), Some(tls)) = (&accepted, &tls) {
             tls.log_refusal(port, address, error);
@@ -155,9 +181,11 @@ impl Sockets {
             // Messages between nodes are gathered before they are encoded.
             gathering: (port != Port::Nodes).then(Gathering::default),
             caller: Caller { credentials, address: Some(address) },
+            connection,
+            is_http1: false,
             _registration: registration,
             preface: Some(Preface {
-                missing: PREFACE_BYTES,
+                missing: PREFACE.len(),
                 time_limit: Box::pin(tokio::time::sleep(PREFACE_TIMEOUT)),
             }),
             exceeded_limit: exceeded_limit
@@ -264,11 +292,13 @@ impl Incoming {
 }
 
 /// An accepted connection.
-#[derive(Debug)]
 pub struct Accepted {
     socket: Socket<TcpStream>,
     gathering: Option<Gathering>,
     caller: Caller,
+    connection: Arc<Connection>,
+    /// Known after the first bytes.
+    is_http1: bool,
     _registration: Registration,
     /// `None` after the preface has arrived.
     preface: Option<Preface>,
@@ -283,7 +313,6 @@ struct Preface {
 }
 
 /// The registration of an open connection in the list. Dropping it removes the connection.
-#[derive(Debug)]
 struct Registration {
     number: u64,
     sockets: Sockets,
@@ -300,7 +329,7 @@ impl Connected for Accepted {
 
     fn connect_info(&self) -> Peer {
         let exceeded_limit = self.exceeded_limit.as_ref().map(|(limit, _)| *limit);
-        Peer { caller: self.caller.clone(), exceeded_limit }
+        Peer { caller: self.caller.clone(), exceeded_limit, connection: Arc::clone(&self.connection) }
     }
 }
 
@@ -318,10 +347,12 @@ impl AsyncRead for Accepted {
         {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
-        let Some(preface) = &mut self.preface else {
+        let Accepted { preface: Some(preface), is_http1, .. } = &mut *self else {
             return read;
         };
         let arrived = buffer.filled().len() - before;
+        *is_http1 |= !PREFACE[PREFACE.len() - preface.missing..]
+            .starts_with(&buffer.filled()[before..][..arrived.min(preface.missing)]);
         preface.missing = preface.missing.saturating_sub(arrived);
         if preface.missing == 0 {
             self.preface = None;
@@ -332,8 +363,24 @@ impl AsyncRead for Accepted {
     }
 }
 
-// Without writes of several buffers: h2 would write each data frame of 256 bytes or more alone, and so the answers to gets.
 impl AsyncWrite for Accepted {
+    /// With writes of several buffers, h2 would write each data frame of 256 bytes or more alone, and so the answers to gets.
+    /// Without them, a connection with HTTP/1.1 copies its answers into a buffer of 400 KiB, which never shrinks.
+    fn is_write_vectored(&self) -> bool {
+        self.is_http1
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        if let Some(gathering) = &mut self.gathering {
+            ready!(gathering.poll_ready(context));
+        }
+        Pin::new(&mut self.socket).poll_write_vectored(context, slices)
+    }
+
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -373,7 +420,7 @@ mod tests {
     async fn accepted_sockets_send_without_delay_and_can_be_closed() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let sockets = Sockets::with_limit(limit(2));
+        let sockets = Sockets::with_limit(limit(2), Arc::default());
         let mut incoming = Box::pin(incoming(listener, sockets.clone(), None));
         let mut client = TcpStream::connect(address).await.unwrap();
         let accepted = incoming.next().await.unwrap().unwrap();
@@ -390,7 +437,7 @@ mod tests {
     async fn connections_over_the_limit_are_rejected_until_others_end() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let mut incoming = Box::pin(incoming(listener, Sockets::with_limit(limit(2)), None));
+        let mut incoming = Box::pin(incoming(listener, Sockets::with_limit(limit(2), Arc::default()), None));
         let mut clients = Vec::new();
         let mut taken = Vec::new();
         let mut exceeded_limit = Vec::new();
@@ -418,7 +465,7 @@ mod tests {
     async fn a_connection_without_a_preface_times_out() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let mut incoming = Box::pin(incoming(listener, Sockets::with_limit(limit(2)), None));
+        let mut incoming = Box::pin(incoming(listener, Sockets::with_limit(limit(2), Arc::default()), None));
         let _client = TcpStream::connect(address).await.unwrap();
         let mut silent = incoming.next().await.unwrap().unwrap();
         let error = silent.read(&mut [0; 8]).await.unwrap_err();

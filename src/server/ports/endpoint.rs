@@ -13,6 +13,7 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use quorate_api::error::{Error, Result};
+use quorate_api::wire::allowance::Allowance;
 use quorate_api::wire::convert::kv;
 use quorate_api::wire::convert::kv::ForCluster;
 use quorate_api::wire::identity;
@@ -70,6 +71,8 @@ pub struct CallContext {
     pub forwarded: bool,
     /// The client on whose behalf the call was forwarded.
     pub origin: Origin,
+    /// The longest answer for which the node that has forwarded a read has memory.
+    pub allowance: Allowance,
     /// The caller's time limit. `None` if the call has no deadline.
     pub deadline: Option<Duration>,
     /// The span of the caller, if the call is traced.
@@ -116,7 +119,8 @@ impl Endpoint {
         let forwarded = !self.is_for_clients() && headers.contains_key(FORWARDED_HEADER);
         let trace = Parent::of_call(headers, self.is_for_clients());
         let origin = if forwarded { Origin::of_call(headers) } else { Origin::NODE };
-        Ok(CallContext { caller, forwarded, origin, deadline: deadline_of(headers), trace })
+        let allowance = if forwarded { Allowance::of_call(headers) } else { Allowance::UNLIMITED };
+        Ok(CallContext { caller, forwarded, origin, allowance, deadline: deadline_of(headers), trace })
     }
 
     /// Accepts a call from a node that does not know this node's identity yet.
@@ -125,6 +129,7 @@ impl Endpoint {
             caller: Caller::NODE,
             forwarded: false,
             origin: Origin::NODE,
+            allowance: Allowance::UNLIMITED,
             deadline: deadline_of(headers),
             trace: None,
         }
@@ -227,6 +232,9 @@ impl Endpoint {
         let mut answering = self.service.call_as(caller.caller, call);
         if caller.origin != Origin::NODE {
             answering = caller.origin.around(answering).boxed();
+        }
+        if caller.allowance != Allowance::UNLIMITED {
+            answering = caller.allowance.around(answering).boxed();
         }
         if let Some(span) = span {
             answering = span.around(answering).boxed();

@@ -4,6 +4,8 @@
 
 pub mod gathering;
 pub mod accept;
+pub mod message_streams;
+mod answer_body;
 pub mod request_budget;
 pub mod endpoint;
 pub mod monitoring;
@@ -47,7 +49,7 @@ use quorate_api::wire::tls::directory::NodeTls;
 use quorate_base::telemetry::metrics::Port;
 use quorate_base::types::RequestId;
 
-use crate::etcd::answer_budget::ANSWERS_BYTES_MAX;
+use crate::memory::budgets::Budgets;
 use crate::ports::accept::{Limit, Sockets};
 use crate::ports::endpoint::{Endpoint, Guard};
 use crate::ports::grpc::forwards::ForwardEndpoint;
@@ -56,8 +58,7 @@ use crate::ports::request_budget::RequestBudget;
 
 pub use crate::admission::fair_use::REQUESTS_IN_FLIGHT_MAX;
 
-/// Open scans per listener, so that clients with many open scans do not block other nodes. A client that
-/// stops reading occupies one page here and about as much in tonic. Full: rejected with `RESOURCE_EXHAUSTED`
+/// Open scans per listener, so that clients with many open scans do not block other nodes. Full: rejected with `RESOURCE_EXHAUSTED`
 /// and a retry time.
 pub const SCANS_OPEN_MAX: usize = 256;
 
@@ -74,6 +75,9 @@ const CALLS_PER_CLIENT_MAX: u32 = 1_024;
 /// One connection between nodes may carry the calls of all the other node's clients. The same limit applies to the
 /// requests of one stream of forwarded requests. Full: they are rejected with `RESOURCE_EXHAUSTED`.
 const CALLS_PER_NODE_MAX: u32 = 8_192;
+
+/// The flow-control window of a connection, in those of its streams.
+const WINDOWS_PER_CONNECTION: u32 = CONNECTION_WINDOW_BYTES / STREAM_WINDOW_BYTES;
 
 /// Longest HTTP/2 frame from another node. A frame costs a write to the socket, and 16 KiB, the default, are a small part
 /// of a message with log entries.
@@ -101,10 +105,7 @@ pub struct GrpcServer {
     in_flight: Arc<Semaphore>,
     client_connections_max: usize,
     client_ports: usize,
-    /// The budget of each port for clients.
-    request_bytes: usize,
-    /// The budget for large answers to etcd clients.
-    answer_bytes: usize,
+    budgets: Arc<Budgets>,
     /// Shared by gRPC and the HTTP API.
     clients_budget: RequestBudget,
     /// `None`: without TLS.
@@ -138,15 +139,15 @@ impl GrpcServer {
         new_request_id: impl Fn() -> RequestId + Send + Sync + 'static,
         requests_in_work_max: usize,
     ) -> GrpcServer {
+        let budgets = Arc::default();
         GrpcServer {
             service,
             new_request_id: Arc::new(new_request_id),
             in_flight: Arc::new(Semaphore::new(requests_in_work_max)),
             client_connections_max: CLIENT_CONNECTIONS_MAX,
             client_ports: 1,
-            request_bytes: request_budget::BYTES_MAX,
-            answer_bytes: ANSWERS_BYTES_MAX,
-            clients_budget: RequestBudget::of_clients(request_budget::BYTES_MAX),
+            clients_budget: RequestBudget::of_clients(&budgets),
+            budgets,
             tls: None,
             runtime: None,
         }
@@ -162,15 +163,9 @@ impl GrpcServer {
         GrpcServer { client_ports, ..self }
     }
 
-    /// Sets a lower limit than [`request_budget::BYTES_MAX`] for the requests of clients. That also limits what this node
-    /// forwards and replicates.
-    pub fn with_request_bytes(self, request_bytes: usize) -> GrpcServer {
-        GrpcServer { request_bytes, clients_budget: RequestBudget::of_clients(request_bytes), ..self }
-    }
-
-    /// Sets the budget for large answers to etcd clients.
-    pub(crate) fn with_answer_bytes(self, answer_bytes: usize) -> GrpcServer {
-        GrpcServer { answer_bytes, ..self }
+    /// Uses the budgets of a node instead of its own. That for requests also limits what this node forwards and replicates.
+    pub fn with_budgets(self, budgets: Arc<Budgets>) -> GrpcServer {
+        GrpcServer { clients_budget: RequestBudget::of_clients(&budgets), budgets, ..self }
     }
 
     /// Answers the requests that other nodes forward in this runtime, because they may wait for the disk. Their messages
@@ -195,7 +190,7 @@ impl GrpcServer {
         let endpoint = Arc::new(self.endpoint(Guard::Clients));
         let budget = self.clients_budget.clone().checked_by(self.service.clone());
         let (reporter, health) = tonic_health::server::health_reporter();
-        let router = server(CALLS_PER_CLIENT_MAX)
+        let router = server(CALLS_PER_CLIENT_MAX, self.client_window())
             .add_service(OtherPort)
             .add_service(
                 budget.limited(
@@ -211,13 +206,13 @@ impl GrpcServer {
                 endpoint,
                 stop.token.clone(),
             ))))
-            .add_service(RequestBudget::of_health().limited(health))
+            .add_service(RequestBudget::of_health(&self.budgets).limited(health))
             .add_service(budget.limited(reflection().build_v1().map_err(failed)?))
             .add_service(budget.limited(reflection().build_v1alpha().map_err(failed)?));
         let limit = Limit::of_clients(Port::Clients, self.client_connections_max, self.client_ports);
         tokio::select! {
             biased;
-            served = serve(router, (listener, self.tls.clone()), stop, limit) => served,
+            served = self.serve(router, listener, stop, limit) => served,
             never = follow_readiness(reporter, ready) => match never {},
         }
     }
@@ -235,17 +230,19 @@ impl GrpcServer {
         let endpoint = self.endpoint(Guard::Nodes(identity.clone())).answering_in(self.runtime.clone());
         let endpoint = Arc::new(endpoint);
         // The task that receives forwarded requests runs where they are answered.
+        // Separate budgets, so that forwarded requests do not delay replication.
+        let transport_budget = RequestBudget::of_nodes(&self.budgets, &self.budgets.replication);
+        let budget = RequestBudget::of_nodes(&self.budgets, &self.budgets.forwarded_requests);
         let forwards = ForwardEndpoint {
+            budget: budget.clone(),
             endpoint: Arc::new(self.endpoint(Guard::Nodes(identity))),
             runtime: self.runtime.clone(),
         };
         let transport = transport::TransportService::new(endpoint.clone(), forwards, stop.token.clone());
-        // Separate budgets, so that forwarded requests do not delay replication.
-        let (transport_budget, budget) = (RequestBudget::new(), RequestBudget::new());
         let (reporter, health) = tonic_health::server::health_reporter();
-        let router = server(CALLS_PER_NODE_MAX)
+        let router = server(CALLS_PER_NODE_MAX, STREAM_WINDOW_BYTES)
             .max_frame_size(NODE_FRAME_BYTES_MAX)
-            .add_service(RequestBudget::of_health().limited(health))
+            .add_service(RequestBudget::of_health(&self.budgets).limited(health))
             .add_service(
                 transport_budget
                     .limited(TransportServer::new(transport).max_decoding_message_size(MESSAGE_BYTES_MAX)),
@@ -267,9 +264,21 @@ impl GrpcServer {
         let limit = Limit::of_nodes();
         tokio::select! {
             biased;
-            served = serve(router, (listener, self.tls.clone()), stop, limit) => served,
+            served = self.serve(router, listener, stop, limit) => served,
             never = follow_readiness(reporter, ready) => match never {},
         }
+    }
+
+    /// What a client may send on one stream before the node reads it.
+    fn client_window(&self) -> u32 {
+        u32::try_from(self.budgets.sizes.stream_window).unwrap_or(STREAM_WINDOW_BYTES)
+    }
+
+    async fn serve(&self, router: Router, listener: TcpListener, stop: Stop, limit: Limit) -> Result<()> {
+        let sockets = Sockets::with_limit(limit, Arc::clone(&self.budgets.readers));
+        let closing = stop.token.clone().cancelled_owned();
+        let incoming = accept::incoming(listener, sockets.clone(), self.tls.clone());
+        serve_until(router.serve_with_incoming_shutdown(incoming, closing), sockets, stop).await
     }
 
     fn endpoint(&self, guard: Guard) -> Endpoint {
@@ -300,14 +309,14 @@ impl<T> codegen::Service<http::Request<T>> for OtherPort {
     }
 }
 
-fn server(calls_max: u32) -> Server {
+fn server(calls_max: u32, window_bytes: u32) -> Server {
     Server::builder()
         .max_concurrent_streams(calls_max)
         // After a pause of this process, many calls may have been cancelled at once. They must not close the
         // connection.
         .http2_max_pending_accept_reset_streams(Some(calls_max as usize))
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(window_bytes)
+        .initial_connection_window_size(WINDOWS_PER_CONNECTION * window_bytes)
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
 }
@@ -317,18 +326,6 @@ fn reflection() -> tonic_reflection::server::Builder<'static> {
         .register_encoded_file_descriptor_set(DESCRIPTORS)
         .register_encoded_file_descriptor_set(ERROR_DETAIL_DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-}
-
-async fn serve(
-    router: Router,
-    (listener, tls): (TcpListener, Option<NodeTls>),
-    stop: Stop,
-    limit: Limit,
-) -> Result<()> {
-    let sockets = Sockets::with_limit(limit);
-    let closing = stop.token.clone().cancelled_owned();
-    let incoming = accept::incoming(listener, sockets.clone(), tls);
-    serve_until(router.serve_with_incoming_shutdown(incoming, closing), sockets, stop).await
 }
 
 /// Runs a server that ends by itself after `stop`. Closes its connections if that takes too long.

@@ -33,14 +33,18 @@ use quorate_base::types::access::Level;
 use quorate_base::types::caller::Credentials;
 
 use crate::access::{audit, callers};
-use crate::etcd::answer_budget::UnsentAnswer;
+use crate::memory::budget::{Budget, Claim};
+use crate::memory::budgets::{Budgets, Receiver, SMALL_REQUESTS_BYTES};
+use crate::memory::readers::Interruption;
 use crate::ports::accept::Peer;
+use crate::ports::answer_body::Destination;
 use crate::ports::endpoint::overloaded;
+use crate::ports::message_streams::{PREFIX_BYTES, into_messages};
 
 /// Calls in progress at one listener, including idle streams and slow readers. Full: rejected with
 /// `RESOURCE_EXHAUSTED`; nothing was changed.
 pub const CALLS_OPEN_MAX: usize = 16 * 1024;
-/// Bytes of requests that are arriving or in progress at one listener: 4 of the largest messages between
+/// The usual budget for requests that are arriving or in progress: 4 of the largest messages between
 /// nodes, or 64 of the largest client requests. Full: rejected with `RESOURCE_EXHAUSTED`; nothing was
 /// changed.
 pub const BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -57,11 +61,10 @@ const REFUSAL_MAX: Duration = Duration::from_millis(100);
 /// When to retry after a rejection.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// The unread answers and large buffers of all streams of a listener can have this part of its bytes in addition. Full: large
-/// answers to reads are refused (`stream_answers.rs`), and a stream is closed after a large message.
-const STREAM_BYTES_DIVISOR: usize = 4;
+/// A request of this length may use the last bytes of a budget.
+const SMALL_BYTES_MAX: usize = 16 * 1024;
 
-/// The stream that carries requests. A full budget must not end it, so its reading pauses.
+/// The stream that carries requests. A full budget pauses its reading, if there is memory for what still arrives.
 const REQUESTS: &str = "/quorate.v1.Kv/Requests";
 
 /// Requests that are streams, which may be idle between two messages. All others consist of one message.
@@ -69,7 +72,7 @@ const STREAMS: [&str; 8] = [
     REQUESTS,
     "/etcdserverpb.Watch/Watch",
     "/etcdserverpb.Lease/LeaseKeepAlive",
-    "/quorate.v1.Transport/Append",
+    APPEND,
     "/quorate.v1.Transport/Forward",
     "/quorate.v1.Transport/Snapshot",
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
@@ -80,45 +83,55 @@ const STREAMS: [&str; 8] = [
 const PROBES: [&str; 3] =
     ["/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/List", "/quorate.v1.Cluster/Status"];
 
-/// The prefix of a gRPC message: a compression flag and the length.
-const PREFIX_BYTES: usize = 5;
+/// Its answers are short, and must not wait for those of other calls.
+const APPEND: &str = "/quorate.v1.Transport/Append";
 
 /// The budget of one listener.
 #[derive(Clone)]
 pub struct RequestBudget {
-    bytes: Arc<Semaphore>,
+    budgets: Arc<Budgets>,
+    bytes: Budget,
+    /// The part of `bytes` that only small requests get.
+    small_bytes: usize,
     /// The services refuse longer messages without reading them.
     message_bytes_max: usize,
     calls: Arc<Semaphore>,
-    stream_bytes: Arc<Semaphore>,
+    receiver: Receiver,
     /// Decides which callers are known. `None`: every caller with credentials.
     node: Option<Arc<dyn Node>>,
 }
 
 impl RequestBudget {
-    /// Creates a budget with the default limits.
-    pub fn new() -> RequestBudget {
-        RequestBudget::of(BYTES_MAX, CALLS_OPEN_MAX)
+    /// Creates a budget for a port of clients. These ports share their bytes.
+    pub fn of_clients(budgets: &Arc<Budgets>) -> RequestBudget {
+        RequestBudget { message_bytes_max: BYTES_MIN, ..RequestBudget::of(budgets, &budgets.requests) }
     }
 
-    /// Creates a budget for a port of clients, with at least [`BYTES_MIN`].
-    pub fn of_clients(bytes: usize) -> RequestBudget {
-        RequestBudget {
-            message_bytes_max: BYTES_MIN,
-            ..RequestBudget::of(bytes.max(BYTES_MIN), CALLS_OPEN_MAX)
-        }
+    /// Creates a budget for calls of other nodes.
+    pub(super) fn of_nodes(budgets: &Arc<Budgets>, bytes: &Budget) -> RequestBudget {
+        RequestBudget { receiver: Receiver::Node, ..RequestBudget::of(budgets, bytes) }
     }
 
     /// Creates a budget for health checks and other calls that need no credentials, so that they do not use up the
     /// calls of others.
-    pub fn of_health() -> RequestBudget {
-        RequestBudget::of(HEALTH_BYTES_MAX, HEALTH_CALLS_MAX)
+    pub(super) fn of_health(budgets: &Arc<Budgets>) -> RequestBudget {
+        RequestBudget {
+            small_bytes: 0,
+            calls: Arc::new(Semaphore::new(HEALTH_CALLS_MAX)),
+            ..RequestBudget::of(budgets, &Budget::new("health", HEALTH_BYTES_MAX))
+        }
     }
 
-    fn of(bytes: usize, calls: usize) -> RequestBudget {
-        let stream_bytes = Arc::new(Semaphore::new(bytes / STREAM_BYTES_DIVISOR));
-        let (bytes, calls) = (Arc::new(Semaphore::new(bytes)), Arc::new(Semaphore::new(calls)));
-        RequestBudget { bytes, message_bytes_max: BYTES_MAX, calls, stream_bytes, node: None }
+    fn of(budgets: &Arc<Budgets>, bytes: &Budget) -> RequestBudget {
+        RequestBudget {
+            budgets: Arc::clone(budgets),
+            bytes: bytes.clone(),
+            small_bytes: SMALL_REQUESTS_BYTES,
+            message_bytes_max: BYTES_MAX,
+            calls: Arc::new(Semaphore::new(CALLS_OPEN_MAX)),
+            receiver: Receiver::Client,
+            node: None,
+        }
     }
 
     /// Only admits callers that `node` knows.
@@ -126,15 +139,36 @@ impl RequestBudget {
         RequestBudget { node: Some(node), ..self }
     }
 
-    /// Takes bytes until the result is dropped.
-    pub(super) fn take(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
-        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        self.bytes.clone().try_acquire_many_owned(bytes).map_err(|_| full("bytes of requests in progress"))
+    /// All budgets of the node.
+    pub(super) fn budgets(&self) -> &Arc<Budgets> {
+        &self.budgets
     }
 
-    /// Takes bytes for an unread answer or the buffer of a stream, until the result is dropped.
-    pub(super) fn take_for_stream(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        self.stream_bytes.clone().try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()
+    /// Takes the bytes of a request until the result is dropped.
+    pub(super) fn take(&self, bytes: usize) -> Result<Claim, Error> {
+        self.take_part(bytes, bytes)
+    }
+
+    /// The same for a part of a request, which has so many bytes with that part.
+    pub(super) fn take_part(&self, bytes: usize, request_bytes: usize) -> Result<Claim, Error> {
+        self.try_take(bytes, request_bytes).ok_or_else(|| {
+            self.bytes.count_refusal();
+            overloaded("bytes of requests in progress", RETRY)
+        })
+    }
+
+    /// Takes bytes for the buffer of a stream, until the result is dropped.
+    pub(super) fn take_for_stream(&self, bytes: usize) -> Result<Claim, Status> {
+        let buffers = &self.budgets.stream_buffers;
+        buffers.try_take(bytes, 0).ok_or_else(|| {
+            buffers.count_refusal();
+            full("the memory for streams of requests")
+        })
+    }
+
+    /// Takes what a client can still send to a stream that the node does not read.
+    pub(super) fn take_window(&self) -> Result<Claim, Status> {
+        self.take_for_stream(self.budgets.sizes.stream_window)
     }
 
     /// Takes a permit for a call until the result is dropped.
@@ -142,15 +176,35 @@ impl RequestBudget {
         self.calls.clone().try_acquire_owned().map_err(|_| full("calls in progress"))
     }
 
+    /// Refuses a call on a connection over the limit, or on one of a client that leaves too many answers unread.
+    pub(super) fn check_connection<B>(&self, request: &Request<B>) -> Result<(), Status> {
+        if let Some(limit) = limit_over(request) {
+            return Err(full(&limit));
+        }
+
+        let client = request.extensions().get::<Peer>().filter(|_| self.receiver == Receiver::Client);
+        Ok(client.map_or(Ok(()), |peer| self.budgets.check_unread(peer.connection.unsent_bytes()))?)
+    }
+
+    /// Where the answers to a call of a path go.
+    pub(super) fn destination(&self, peer: &Peer, path: &str) -> Destination {
+        let is_watch = path.ends_with("/Watch") || path.ends_with("/watch");
+        let is_costly = is_watch || self.receiver == Receiver::Node;
+        Destination {
+            budgets: Arc::clone(&self.budgets),
+            receiver: self.receiver,
+            connection: Arc::clone(&peer.connection),
+            interruption: if is_costly { Interruption::Costly } else { Interruption::Cheap },
+        }
+    }
+
     /// Wraps a service so that its calls use this budget.
     pub fn limited<S>(&self, service: S) -> Bounded<S> {
-        Bounded { service, budget: self.clone() }
+        Bounded { service, budget: Arc::new(self.clone()) }
     }
-}
 
-impl Default for RequestBudget {
-    fn default() -> RequestBudget {
-        RequestBudget::new()
+    fn try_take(&self, bytes: usize, request_bytes: usize) -> Option<Claim> {
+        self.bytes.try_take(bytes, if request_bytes <= SMALL_BYTES_MAX { 0 } else { self.small_bytes })
     }
 }
 
@@ -158,7 +212,7 @@ impl Default for RequestBudget {
 #[derive(Clone)]
 pub struct Bounded<S> {
     service: S,
-    budget: RequestBudget,
+    budget: Arc<RequestBudget>,
 }
 
 impl<S: NamedService> NamedService for Bounded<S> {
@@ -181,7 +235,7 @@ where
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         // First, so that callers without credentials take nothing from the others.
         let admitted = check_caller(&mut request, self.budget.node.as_deref());
-        if let Err(status) = admitted.and_then(|()| check_limit(&request)) {
+        if let Err(status) = admitted.and_then(|()| self.budget.check_connection(&request)) {
             return refuse(status, request.into_body()).boxed();
         }
         let open = match self.budget.open_call() {
@@ -189,6 +243,8 @@ where
             Err(status) => return std::future::ready(Ok(status.into_http())).boxed(),
         };
         let (head, body) = request.into_parts();
+        let peer = head.extensions.get::<Peer>().filter(|_| head.uri.path() != APPEND);
+        let destination = peer.map(|peer| self.budget.destination(peer, head.uri.path()));
         let held = Arc::new(HeldBytes::default());
         let is_stream = STREAMS.contains(&head.uri.path());
         let incoming_body = IncomingBody {
@@ -197,11 +253,12 @@ where
         };
         let answering = self.service.call(Request::from_parts(head, Body::new(incoming_body)));
         let answered = async move {
-            let response = answering.await?;
+            let response = into_messages(answering.await?);
             // The request is no longer in memory.
             drop(held);
-            let unsent = response.extensions().get().cloned();
-            Ok(response.map(|body| Body::new(OutgoingBody { body, unsent, _open: open })))
+            let Some(destination) = destination else { return Ok(response) };
+            let exemption = response.extensions().get().cloned();
+            Ok(response.map(|body| Body::new(destination.count(body, exemption).keeping(open))))
         };
         answered.boxed()
     }
@@ -245,10 +302,6 @@ fn check_caller(request: &mut Request<Body>, node: Option<&dyn Node>) -> Result<
     Ok(())
 }
 
-pub(super) fn check_limit<B>(request: &Request<B>) -> Result<(), Status> {
-    limit_over(request).map_or(Ok(()), |limit| Err(full(&limit)))
-}
-
 /// The connection limit because of which a call is rejected.
 fn limit_over<B>(request: &Request<B>) -> Option<String> {
     let limit = request.extensions().get::<Peer>()?.exceeded_limit?;
@@ -268,11 +321,11 @@ fn limit_over<B>(request: &Request<B>) -> Option<String> {
 }
 
 /// The bytes that a call has taken from the budget. Returned when the last reference is dropped.
-#[derive(Debug, Default)]
-struct HeldBytes(Mutex<Option<OwnedSemaphorePermit>>);
+#[derive(Default)]
+struct HeldBytes(Mutex<Option<Claim>>);
 
 impl HeldBytes {
-    fn add(&self, more: OwnedSemaphorePermit) {
+    fn add(&self, more: Claim) {
         let mut held = self.0.locked();
         match held.as_mut() {
             Some(held) => held.merge(more),
@@ -288,17 +341,22 @@ impl HeldBytes {
 /// A request body that takes its bytes from the budget.
 struct IncomingBody {
     body: Body,
-    budget_bytes: Arc<Semaphore>,
-    message_bytes_max: usize,
+    budget: Arc<RequestBudget>,
     held: Arc<HeldBytes>,
     is_stream: bool,
     /// Whether a message waits for a full budget, instead of ending the call.
     pauses: bool,
-    /// The length of the message that waits, and the time of its next try.
-    paused: Option<(u32, Pin<Box<Sleep>>)>,
+    paused: Option<Pause>,
     message: Message,
     /// Runs while a message is expected.
     time_limit: Option<Pin<Box<Sleep>>>,
+}
+
+/// A message that waits for its bytes.
+struct Pause {
+    length: usize,
+    next_try: Pin<Box<Sleep>>,
+    _window: Claim,
 }
 
 /// The position in the sequence of messages.
@@ -350,11 +408,10 @@ enum Step {
 }
 
 impl IncomingBody {
-    fn new(body: Body, budget: &RequestBudget, held: Arc<HeldBytes>, is_stream: bool) -> IncomingBody {
+    fn new(body: Body, budget: &Arc<RequestBudget>, held: Arc<HeldBytes>, is_stream: bool) -> IncomingBody {
         IncomingBody {
             body,
-            budget_bytes: budget.bytes.clone(),
-            message_bytes_max: budget.message_bytes_max,
+            budget: Arc::clone(budget),
             held,
             is_stream,
             pauses: false,
@@ -372,10 +429,10 @@ impl IncomingBody {
                 Step::Begins(length) => {
                     // Leave messages that are too long for the listener to tonic: its error does not ask the
                     // client to retry.
-                    if length as usize > self.message_bytes_max {
+                    if length as usize > self.budget.message_bytes_max {
                         return Ok(());
                     }
-                    self.take_bytes(length)?;
+                    self.take_bytes(length as usize)?;
                 }
                 Step::Ends if self.is_stream => {
                     self.paused = None;
@@ -388,21 +445,24 @@ impl IncomingBody {
         Ok(())
     }
 
-    fn take_bytes(&mut self, length: u32) -> Result<(), Status> {
-        match self.budget_bytes.clone().try_acquire_many_owned(length) {
-            Ok(bytes) => self.held.add(bytes),
-            Err(_) if self.pauses => self.paused = Some((length, Box::pin(tokio::time::sleep(RETRY)))),
-            Err(_) => return Err(full("bytes of requests in progress")),
+    fn take_bytes(&mut self, length: usize) -> Result<(), Status> {
+        if !self.pauses {
+            self.held.add(self.budget.take(length)?);
+        } else if let Some(bytes) = self.budget.try_take(length, length) {
+            self.held.add(bytes);
+        } else {
+            let next_try = Box::pin(tokio::time::sleep(RETRY));
+            self.paused = Some(Pause { length, next_try, _window: self.budget.take_window()? });
         }
         Ok(())
     }
 
-    /// Ready when the current message has its bytes. It does not wait in the queue of the semaphore, where it would keep
-    /// free bytes from smaller messages.
+    /// Ready when the current message has its bytes. It does not wait in a queue, where it would keep free bytes from smaller
+    /// messages.
     fn poll_pause(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
-        while let Some((length, retry)) = &mut self.paused {
-            let length = *length;
-            ready!(retry.poll_unpin(context));
+        while let Some(pause) = &mut self.paused {
+            let length = pause.length;
+            ready!(pause.next_try.poll_unpin(context));
             (self.paused, self.time_limit) = (None, None);
             self.take_bytes(length)?;
         }
@@ -449,30 +509,6 @@ impl HttpBody for IncomingBody {
     }
 }
 
-/// A response body. The call counts as in progress until it is dropped.
-struct OutgoingBody {
-    body: Body,
-    unsent: Option<UnsentAnswer>,
-    _open: OwnedSemaphorePermit,
-}
-
-impl HttpBody for OutgoingBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<http_body::Frame<Bytes>, Status>>> {
-        let polled = Pin::new(&mut self.body).poll_frame(context);
-        polled.map_ok(|frame| frame.map_data(|bytes| UnsentAnswer::attach(self.unsent.as_ref(), bytes)))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-}
-
 fn full(queue: &str) -> Status {
     to_status(&overloaded(queue, RETRY), None)
 }
@@ -486,6 +522,7 @@ mod tests {
     use tonic::Code;
 
     use super::*;
+    use crate::memory::budgets::BudgetSizes;
 
     /// A body that delivers these bytes and then never ends.
     struct Sent(VecDeque<Bytes>);
@@ -503,7 +540,11 @@ mod tests {
         }
     }
 
-    fn incoming_body(pieces: &[&'static [u8]], budget: &RequestBudget, is_stream: bool) -> IncomingBody {
+    fn budget_of(bytes: usize) -> Arc<RequestBudget> {
+        Arc::new(RequestBudget::of(&Arc::default(), &Budget::new("test", bytes)))
+    }
+
+    fn incoming_body(pieces: &[&'static [u8]], budget: &Arc<RequestBudget>, is_stream: bool) -> IncomingBody {
         let pieces = pieces.iter().map(|piece| Bytes::from_static(piece));
         let body = Body::new(Sent(pieces.collect()));
         IncomingBody::new(body, budget, Arc::default(), is_stream)
@@ -518,7 +559,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn incomplete_messages_time_out_and_idle_streams_do_not() {
-        let budget = RequestBudget::of(100, 1);
+        let budget = budget_of(100);
         let mut half = incoming_body(&[b"\0\0\0\0\x09abc"], &budget, false);
         assert_eq!(next(&mut half).await.unwrap().len(), 8);
         assert_eq!(next(&mut half).await, Err(Code::DeadlineExceeded));
@@ -535,8 +576,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_message_uses_the_budget_from_its_prefix_until_its_answer() {
-        let budget = RequestBudget::of(10, 1);
-        let left = || budget.bytes.available_permits();
+        let budget = budget_of(10);
+        let left = || 10 - budget.bytes.used_bytes();
         // The prefix itself arrives in two parts.
         let mut one = incoming_body(&[b"\0\0\0", b"\0\x06ab", b"cdef"], &budget, false);
         next(&mut one).await.unwrap();
@@ -558,7 +599,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_full_budget_pauses_a_stream_of_requests_instead_of_ending_it() {
-        let budget = RequestBudget::of(10, 1);
+        let budget = budget_of(10);
         let other = budget.take(8).unwrap();
         let stream = incoming_body(&[b"\0\0\0\0\x06ab", b"cd"], &budget, true);
         let mut stream = IncomingBody { pauses: true, ..stream };
@@ -567,16 +608,19 @@ mod tests {
         assert!(waited.is_err(), "{waited:?}");
         drop(other);
         assert_eq!(next(&mut stream).await.unwrap(), "cd");
-        assert_eq!(budget.bytes.available_permits(), 4);
+        assert_eq!(budget.bytes.used_bytes(), 6);
     }
 
     #[tokio::test]
-    async fn a_small_budget_does_not_ask_to_retry_a_message_that_is_too_long() {
-        let budget = RequestBudget::of_clients(BYTES_MIN);
+    async fn a_full_budget_takes_small_messages_and_does_not_ask_to_retry_one_that_is_too_long() {
+        let budgets = Budgets::new(BudgetSizes { requests: BYTES_MIN, ..BudgetSizes::default() });
+        let budget = Arc::new(RequestBudget::of_clients(&Arc::new(budgets)));
         let mut longest = incoming_body(&[b"\0\0\x80\0\0"], &budget, false);
         next(&mut longest).await.unwrap();
-        let mut short = incoming_body(&[b"\0\0\0\0\x01"], &budget, false);
-        assert_eq!(next(&mut short).await, Err(Code::ResourceExhausted));
+        let mut large = incoming_body(&[b"\0\0\x01\0\0"], &budget, false);
+        assert_eq!(next(&mut large).await, Err(Code::ResourceExhausted));
+        let mut small = incoming_body(&[b"\0\0\0\0\x01"], &budget, false);
+        next(&mut small).await.unwrap();
         let mut too_long = incoming_body(&[b"\0\0\x80\0\x01"], &budget, false);
         assert_eq!(next(&mut too_long).await.map(|prefix| prefix.len()), Ok(PREFIX_BYTES));
     }

@@ -34,6 +34,7 @@ use quorate_cluster::raft::{Group, Leadership};
 
 use crate::health::readiness::has_majority;
 use crate::host::Host;
+use crate::memory::room::{self, Part};
 use crate::request::context::Context;
 
 /// Minimum time to wait for another node's answer, even if a newer route points elsewhere: the route may be
@@ -174,8 +175,19 @@ impl Host {
     }
 
     async fn send(&self, to: NodeId, request: Request, deadline: Duration) -> Result<Response> {
-        let call = Call { request, deadline, forwarded: true, cluster: Some(self.identity.cluster) };
-        self.channel.node(to).call(call).await
+        let part = if let Request::Keys(request) = &request { Part::of(request) } else { None };
+        let cluster = Some(self.identity.cluster);
+        let Some(part) = part else {
+            return self.channel.node(to).call(Call { request, deadline, forwarded: true, cluster }).await;
+        };
+
+        // The call is made within the part, which sets its allowance.
+        let read = async move {
+            let call = Call { request: shortened(request), deadline, forwarded: true, cluster };
+            let response = KeyRequest::response_in(self.channel.node(to).call(call).await?);
+            response.ok_or_else(|| Error::Internal("the answer belongs to another request".to_owned()))
+        };
+        part.read(read).boxed().await.map(Response::Keys)
     }
 
     /// Forwards a request to the leader of a shard. Stops waiting when `replaced` returns: another node leads then, and
@@ -296,6 +308,14 @@ impl Host {
         sleep(ANSWER_WAIT_MIN).await;
         self.router.target_changed(target).await;
     }
+}
+
+/// A watch asks for a shorter page if this node has little memory for it.
+fn shortened(mut request: Request) -> Request {
+    if let Request::Keys(KeyRequest::WatchShard(watch)) = &mut request {
+        watch.bytes_max = room::page_bytes(watch.bytes_max as usize) as u32;
+    }
+    request
 }
 
 /// How much of a request's remaining time one attempt may use.

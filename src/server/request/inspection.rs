@@ -67,6 +67,7 @@ async fn inspect_here(host: &Host, shard: Option<ShardId>) -> Inspection {
     inspection.shards = busiest(replicas, shard);
     inspection.failed_conditions = host.conditions.failed().recent();
     inspection.slowed_callers = host.fair_use.slowed_callers();
+    inspection.budgets = host.report_budgets();
     let history = host.history.locked();
     let age = |since_ms: u64| Duration::from_millis(host.clock.wall_ms().saturating_sub(since_ms));
     inspection.backup_age = history.last_backup_ms().map(age);
@@ -82,6 +83,7 @@ async fn totals(host: &Host) -> NodeTotals {
     totals.disk_reads = latest::disk_reads();
     totals.processor_periods = throttling.periods;
     totals.throttled_periods = throttling.throttled;
+    totals.closed_readers = host.budgets.readers.closed();
     totals
 }
 

@@ -133,6 +133,7 @@ impl Assembly {
             defrags: Default::default(),
             audited_prefixes: self.audited_prefixes,
             fair_use: FairUse::new(received_limits),
+            budgets: Arc::clone(&node.budgets),
             history: Default::default(),
             space,
             readiness: self.readiness,

@@ -148,7 +148,7 @@ pub fn start(options: Options, machine: Machine) -> LocalBoxFuture<'static, Resu
 
 async fn start_parts(options: Options, machine: Machine) -> Result<Running, StartError> {
     options.validate()?;
-    let resources = Resources::find();
+    let resources = Resources::find().within(options.memory_bytes.map(|given| given.0));
     let memory_limit_bytes = resources.memory_limit_bytes;
     let sizes = choose_sizes(&options, resources);
     open_files::raise_limit();
@@ -168,7 +168,7 @@ async fn start_parts(options: Options, machine: Machine) -> Result<Running, Star
     let (client_address, node_address, http_address) =
         (address(&clients)?, address(&nodes)?, address(&http)?);
 
-    let node = HostCell::logging_slow_requests(options.log_slow_requests);
+    let node = HostCell::logging_slow_requests(options.log_slow_requests).with_budgets(sizes.budgets);
     let mut listeners = TaskSet::new();
     export_traces(&options, &mut listeners)?;
     let api_port = api.as_ref().map(address).transpose()?.map(|address| address.port());
@@ -177,8 +177,7 @@ async fn start_parts(options: Options, machine: Machine) -> Result<Running, Star
         .with_tls(tls.clone())
         .with_client_connections(options.client_connections_max)
         .with_client_ports(1 + usize::from(api.is_some()) + usize::from(etcd.is_some()))
-        .with_request_bytes(sizes.request_bytes)
-        .with_answer_bytes(sizes.answer_bytes)
+        .with_budgets(Arc::clone(&node.budgets))
         .answering_in(Handle::current());
     let (readiness, grace) = (Readiness::default(), options.drain_timeout);
     consensus.enter(|| serve_nodes(nodes, &grpc, &identity, (readiness.watch(), grace), &mut listeners));
@@ -253,7 +252,7 @@ async fn start_parts(options: Options, machine: Machine) -> Result<Running, Star
         push_token_metrics(access, &mut tasks);
     }
     watch_readiness(&node, leader_timeout, &mut tasks);
-    push_metrics(&stores, &mut tasks);
+    push_metrics(node.clone(), &stores, &mut tasks);
     let target = RewriteTarget {
         buffer: engine,
         kind,
@@ -335,8 +334,8 @@ fn choose_sizes(options: &Options, resources: Resources) -> Sizes {
         cores,
         cache_bytes = sizes.cache_bytes,
         log_cache_bytes = sizes.log_cache_bytes,
-        request_bytes = sizes.request_bytes,
-        answer_bytes = sizes.answer_bytes,
+        request_bytes = sizes.budgets.requests,
+        answer_bytes = sizes.budgets.answers,
         scrub_bytes_per_second = sizes.scrub_bytes_per_second,
         collectors = sizes.collectors,
         "sizes chosen"

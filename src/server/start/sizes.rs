@@ -1,11 +1,12 @@
 //! Derives the caches, budgets and rates of a node from its memory and its cores. Pure.
 //!
-//! The sizes are estimates for a node with few shards. Watches and connections are not counted. Large answers to etcd clients have
-//! their own budget, but no memory is set aside for it: they use what the copies of writes leave free.
+//! The sizes are estimates for a node with few shards. Idle watches and connections are not counted.
 
+use quorate_api::wire::connector::MESSAGE_BYTES_MAX;
 use quorate_base::telemetry::resources::Resources;
+use quorate_storage::shard::ChangeLimits;
 
-use crate::etcd::answer_budget::ANSWERS_BYTES_MAX;
+use crate::memory::budgets::BudgetSizes;
 use crate::ports::request_budget::{BYTES_MAX, BYTES_MIN};
 use crate::start::options::Options;
 
@@ -26,8 +27,17 @@ const MERGED_BYTES_MAX: u64 = 48 * MIB;
 /// A write is in memory as a message, a log entry, a message for each follower and a batch of the engine. A leader also
 /// has the writes that other nodes forward.
 const REQUEST_COPIES: u64 = 8;
-/// Large answers get this fraction of the limit. Each is in memory up to three times while it is encoded.
-const ANSWER_DIVISOR: u64 = 16;
+/// Answers get this fraction of the limit.
+const ANSWER_DIVISOR: u64 = 8;
+/// The longest answers to batch reads need this much.
+const ANSWER_BYTES_MIN: u64 = 32 * MIB;
+/// Without a limit, answers get this fraction of the machine, so that the budget refuses only what would soon fail anyway.
+const SHARED_ANSWER_DIVISOR: u64 = 2;
+/// The caches for etcd clients get this fraction of the limit. One keyspace uses at most `ETCD_CACHE_BYTES`.
+const ETCD_CACHE_DIVISOR: u64 = 32;
+const ETCD_CACHE_BYTES: u64 = 80 * MIB;
+/// A stream may send this fraction of the limit ahead, but at least one value of the greatest length.
+const WINDOW_DIVISOR: u64 = 1_024;
 /// Background work gets one share for this many cores.
 const CORES_PER_SHARE: usize = 2;
 /// More background work would mainly compete with clients for the disk.
@@ -41,10 +51,7 @@ pub(crate) struct Sizes {
     /// The part of the buffer for keys that change often.
     pub(crate) merged_bytes: u64,
     pub(crate) log_cache_bytes: u64,
-    /// The budget of each port for clients.
-    pub(crate) request_bytes: usize,
-    /// The budget for large answers to etcd clients.
-    pub(crate) answer_bytes: usize,
+    pub(crate) budgets: BudgetSizes,
     /// The memory that these sizes need. Above the limit if that is too low.
     pub(crate) needed_bytes: u64,
     /// The memory during a rewrite of sled, whose copy has a second cache, with few requests.
@@ -66,9 +73,10 @@ pub(crate) fn plan(options: &Options, resources: Resources) -> Sizes {
 
     let sled_bytes = (cache_bytes / 100).saturating_mul(SLED_CACHE_PERCENT);
     let kept_bytes = (FIXED_BYTES + merged_bytes).saturating_add(sled_bytes).saturating_add(log_cache_bytes);
-    let copies = REQUEST_COPIES * if options.listen_etcd.is_some() { 2 } else { 1 };
-    let request_bytes =
-        (limit_bytes.saturating_sub(kept_bytes) / copies).clamp(BYTES_MIN as u64, BYTES_MAX as u64);
+    let (budgets, needed_bytes) = match resources.memory_limit_bytes {
+        Some(limit_bytes) => budgets_within(options, limit_bytes, kept_bytes),
+        None => (budgets_without_limit(options, resources), kept_bytes),
+    };
 
     let shares = (resources.cores / CORES_PER_SHARE).clamp(1, SHARES_MAX);
     let scrub_bytes_per_second = SCRUB_BYTES_PER_SHARE * shares as u64;
@@ -76,15 +84,48 @@ pub(crate) fn plan(options: &Options, resources: Resources) -> Sizes {
         cache_bytes,
         merged_bytes,
         log_cache_bytes,
-        request_bytes: request_bytes as usize,
-        answer_bytes: (limit_bytes / ANSWER_DIVISOR).min(ANSWERS_BYTES_MAX as u64) as usize,
-        needed_bytes: kept_bytes.saturating_add(request_bytes * copies),
+        budgets,
+        needed_bytes,
         rewrite_bytes: kept_bytes.saturating_add(sled_bytes),
         scrub_bytes_per_second: options
             .scrub_bytes_per_second
             .map_or(scrub_bytes_per_second, |given| given.0),
         collectors: shares,
     }
+}
+
+/// The budgets, and the memory that the node then needs. Requests get what the others leave.
+fn budgets_within(options: &Options, limit_bytes: u64, kept_bytes: u64) -> (BudgetSizes, u64) {
+    let answers = (limit_bytes / ANSWER_DIVISOR).max(ANSWER_BYTES_MIN);
+    let catch_ups = ChangeLimits::within(limit_bytes).catch_up_bytes_max() as u64;
+    let etcd_caches = limit_bytes / ETCD_CACHE_DIVISOR;
+    let for_etcd = if options.listen_etcd.is_some() { etcd_caches.min(ETCD_CACHE_BYTES) } else { 0 };
+    let others = kept_bytes.saturating_add(answers + catch_ups + for_etcd);
+
+    let left = limit_bytes.saturating_sub(others) / REQUEST_COPIES;
+    let requests = left.clamp(BYTES_MIN as u64, requests_max(options) as u64) as usize;
+    let usual = BudgetSizes::default();
+    let budgets = BudgetSizes {
+        requests,
+        forwarded_requests: requests.max((left as usize).min(usual.answers)),
+        replication: requests.clamp(MESSAGE_BYTES_MAX, usual.replication),
+        answers: answers as usize,
+        etcd_caches: etcd_caches as usize,
+        stream_window: ((limit_bytes / WINDOW_DIVISOR).max(MIB) as usize).min(usual.stream_window),
+        ..usual
+    };
+    (budgets, others.saturating_add(requests as u64 * REQUEST_COPIES))
+}
+
+fn budgets_without_limit(options: &Options, resources: Resources) -> BudgetSizes {
+    let usual = BudgetSizes::default();
+    let answers = usual.answers.max((resources.machine_bytes.unwrap_or(0) / SHARED_ANSWER_DIVISOR) as usize);
+    BudgetSizes { requests: requests_max(options), forwarded_requests: answers / 4, answers, ..usual }
+}
+
+/// Large requests of etcd clients must not leave less for the others.
+fn requests_max(options: &Options) -> usize {
+    if options.listen_etcd.is_some() { 2 * BYTES_MAX } else { BYTES_MAX }
 }
 
 fn default_cache_bytes(resources: Resources) -> u64 {
@@ -116,7 +157,7 @@ mod tests {
     fn planned(options: &Options, limit_mib: u64) -> (u64, u64, u64, bool) {
         let sizes = within(options, limit_mib);
         let is_enough = sizes.needed_bytes <= limit_mib * MIB;
-        (sizes.cache_bytes / MIB, sizes.log_cache_bytes / MIB, sizes.request_bytes as u64 / MIB, is_enough)
+        (sizes.cache_bytes / MIB, sizes.log_cache_bytes / MIB, sizes.budgets.requests as u64 / MIB, is_enough)
     }
 
     #[test]
@@ -124,14 +165,14 @@ mod tests {
         let options = Options::default();
         assert_eq!(planned(&options, 1 << 30), (1_024, 64, 256, true));
         assert_eq!(planned(&options, 4_096), (256, 64, 256, true));
-        assert_eq!(planned(&options, 1_024), (64, 64, 73, true));
-        assert_eq!(planned(&options, 512), (32, 32, 26, true));
-        assert_eq!(planned(&options, 320), (20, 20, 9, true));
+        assert_eq!(planned(&options, 1_024), (64, 64, 49, true));
+        assert_eq!(planned(&options, 512), (32, 32, 14, true));
+        assert_eq!(planned(&options, 416), (26, 26, 8, true));
         assert_eq!(planned(&options, 256), (16, 16, 8, false));
 
         assert_eq!(
-            [512, 1 << 30].map(|limit| within(&options, limit).answer_bytes as u64 / MIB),
-            [32, 1_024]
+            [128, 512, 4_096].map(|limit| within(&options, limit).budgets.answers as u64 / MIB),
+            [32, 64, 512]
         );
         assert_eq!([512, 4_096].map(|limit| within(&options, limit).merged_bytes / MIB), [24, 48]);
         assert_eq!([512, 4_096].map(|limit| within(&options, limit).rewrite_bytes / MIB), [382, 1_603]);

@@ -14,9 +14,11 @@ use quorate_cluster::node::replicas::boot::Stores;
 use quorate_cluster::node::replicas::registry::Registry;
 use quorate_cluster::raft;
 
+use crate::host_cell::HostCell;
+
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(crate) fn push_metrics(stores: &Stores, tasks: &mut TaskSet) {
+pub(crate) fn push_metrics(node: HostCell, stores: &Stores, tasks: &mut TaskSet) {
     let registry = Arc::clone(&stores.registry);
     let checkpoints = stores.checkpoints.clone();
     tasks.spawn("watch", move |stop: CancellationToken| async move {
@@ -24,6 +26,9 @@ pub(crate) fn push_metrics(stores: &Stores, tasks: &mut TaskSet) {
         while stop.run_until_cancelled(ticks.tick()).await.is_some() {
             metrics::checkpoint_age(checkpoints.age());
             push_group_metrics(&registry);
+            if let Ok(host) = node.get() {
+                metrics::memory_budgets(&host.report_budgets(), host.budgets.readers.closed());
+            }
             metrics::upkeep();
         }
         TaskResult::Ok(())

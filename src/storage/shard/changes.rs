@@ -20,6 +20,11 @@ const FEW_KEYS_PART: usize = 64;
 impl ShardReader {
     /// Reads a page of versions. The range must be within the shard's range.
     pub fn changes(&self, wanted: &ReadChanges) -> Result<ChangesPage, ReadError> {
+        self.changes_up_to(wanted, usize::MAX)
+    }
+
+    /// The same with a page of at most so many bytes, or of one version.
+    pub(super) fn changes_up_to(&self, wanted: &ReadChanges, bytes: usize) -> Result<ChangesPage, ReadError> {
         let applied = self.last_timestamp();
         if wanted.up_to > applied {
             return Err(ReadError::NotYet { as_of: wanted.up_to, applied });
@@ -30,7 +35,8 @@ impl ShardReader {
         }
 
         // All versions above a readable timestamp are kept.
-        let limits = self.slots().change_memory().limits.page;
+        let usual = self.slots().change_memory().limits.page;
+        let limits = PageLimits { bytes: bytes.min(usual.bytes), ..usual };
         let read =
             self.read_stable(Some(wanted.after), scope, |row, _| self.changes_at(row, wanted, limits))?;
         Ok(read.value)

@@ -52,6 +52,7 @@ pub mod apply_merge;
 pub mod read;
 mod slow_disk;
 mod changes;
+mod short_reads;
 pub mod watch;
 mod timeline;
 pub mod catch_up;

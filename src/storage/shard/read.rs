@@ -16,7 +16,6 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use xxhash_rust::xxh3::Xxh3;
 
 use quorate_base::codec::layout;
-use quorate_base::types::key::REQUEST_BYTES_MAX;
 use quorate_base::types::read::Scan;
 use quorate_base::types::request::{KeyValue, StoredValue};
 use quorate_base::types::shard::{HashAtPosition, ShardDescriptor};
@@ -287,33 +286,35 @@ impl ShardReader {
     }
 
     /// Reads several keys at one timestamp, in the requested order. Fails if the values exceed
-    /// [`REQUEST_BYTES_MAX`] together.
+    /// `bytes_max` together.
     pub fn get_many(
         &self,
         keys: &[Key],
         as_of: Option<Timestamp>,
+        bytes_max: usize,
     ) -> Result<ReadAt<Vec<Option<StoredValue>>>, ReadError> {
         let scope = Scope::Keys(keys);
-        let read = self.read_stable(as_of, scope, |row, as_of| self.get_together(row, keys, as_of))?;
+        let read =
+            self.read_stable(as_of, scope, |row, as_of| self.get_together(row, keys, as_of, bytes_max))?;
         let as_of = read.as_of;
-        let bytes_max = REQUEST_BYTES_MAX;
         let value = read.value.ok_or(ReadError::TooMuch { bytes_max })?;
         Ok(ReadAt { value, as_of })
     }
 
-    /// `None`: the values exceed the limit of one response.
+    /// `None`: the values exceed `bytes_max`.
     fn get_together(
         &self,
         row: &Row,
         keys: &[Key],
         as_of: Timestamp,
+        bytes_max: usize,
     ) -> Result<Option<Vec<Option<StoredValue>>>, MachineError> {
         let mut found = Vec::with_capacity(keys.len());
         let mut bytes = 0;
         for key in keys {
             let stored = get_at(&*self.engine, row, key, as_of)?.into_stored();
             bytes += stored.as_ref().map_or(0, |versioned| versioned.value.len());
-            if bytes > REQUEST_BYTES_MAX {
+            if bytes > bytes_max {
                 return Ok(None);
             }
             found.push(stored);

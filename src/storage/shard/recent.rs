@@ -11,6 +11,7 @@
 //! busy does not take the place of all others.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -128,6 +129,31 @@ impl RecentChanges {
             }
         }
         Some(first)
+    }
+
+    /// The numbers of the changes that can be later than a timestamp. `None`: the list does not go back far enough.
+    pub(super) fn numbers_after(&self, after: Timestamp) -> Option<Range<u64>> {
+        Some(self.added - self.since(after)?.len() as u64..self.added)
+    }
+
+    /// Takes a few numbers, and adds their changes in a range to `first`. Returns how many these are. `None`: the list has lost
+    /// them meanwhile.
+    pub(super) fn look_at(
+        &self,
+        numbers: &mut Range<u64>,
+        range: &KeyRange,
+        first: &mut FirstVersions,
+    ) -> Option<usize> {
+        let count = (numbers.end - numbers.start).min(LOOKS_MAX as u64);
+        let changes = self.added_since(numbers.start)?.take(count as usize);
+        numbers.start += count;
+
+        let mut found = 0;
+        for change in changes.filter(|change| range.contains(&change.key)) {
+            first.add(change.timestamp, || Key::copy_from_slice(&change.key));
+            found += 1;
+        }
+        Some(found)
     }
 
     /// The keys of a range that have changed after a timestamp. `None`: the list does not go back far enough.

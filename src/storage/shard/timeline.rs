@@ -19,6 +19,8 @@ use crate::shard::watch::NextVersions;
 
 /// The memory of an unsorted version besides its key and its value.
 const VERSION_BYTES: usize = 192;
+/// Fewer versions stay in memory in any case, because each run makes each page slower.
+const RUN_BYTES_MIN: usize = 32 * 1024;
 
 /// The versions of a range in a span of time.
 pub(super) struct Timeline {
@@ -51,10 +53,10 @@ impl Timeline {
         self.unsorted.extend(versions);
 
         let limits = self.memory.limits;
-        let is_node_full = self.memory.catch_up_bytes.load(Ordering::Relaxed) > limits.catch_up_bytes;
-        if self.bytes > limits.run_bytes || (is_node_full && self.bytes > limits.page.bytes) {
+        if self.bytes > limits.run_bytes || self.needs_file() {
             self.sort();
-            if !self.try_write_run() {
+            // With less than a page, a watch would read the shard again and again.
+            if !self.try_write_run() && self.bytes > limits.run_bytes.min(limits.page.bytes) {
                 self.drop_later_half();
             }
             self.set_bytes(memory_of(&self.unsorted));
@@ -88,6 +90,13 @@ impl Timeline {
             merged.advance()?;
         }
         Ok(NextVersions { versions, up_to: self.up_to })
+    }
+
+    /// Whether the versions must leave the memory, because that of the node is full.
+    fn needs_file(&self) -> bool {
+        let is_node_full =
+            self.memory.catch_up_bytes.load(Ordering::Relaxed) > self.memory.limits.catch_up_bytes;
+        is_node_full && self.bytes > RUN_BYTES_MIN
     }
 
     fn sort(&mut self) {

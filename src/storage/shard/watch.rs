@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use quorate_base::types::inspection::MemoryBudget;
 use quorate_base::types::request::KeyVersion;
 use quorate_base::types::{Key, KeyRange, Timestamp};
 
@@ -14,6 +15,9 @@ use crate::machine::MachineError;
 use crate::mvcc::changes::{FirstVersions, version_at};
 use crate::shard::read::{ReadError, Scope, ShardReader, resolved};
 use crate::shard::row::Row;
+
+/// A watch that has missed more changes would search the list again for each page.
+const FEW_CHANGES_MAX: usize = 256;
 
 /// The next versions of some keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,6 +29,11 @@ pub struct NextVersions {
 }
 
 impl ShardReader {
+    /// What the catch-ups of all replicas on this node hold.
+    pub fn catch_up_budget(&self) -> MemoryBudget {
+        self.slots().change_memory().catch_ups()
+    }
+
     /// Fails if the latest writes to a range can be in another shard.
     pub fn check_has_latest(&self, range: &KeyRange) -> Result<(), ReadError> {
         match self.row_with(range)?.frozen() {
@@ -71,14 +80,44 @@ impl ShardReader {
         if has_few || is_resolved()? { self.listed_versions(range, after, bytes_max) } else { Ok(None) }
     }
 
-    /// The same for a list of any length. `None`: the list does not go back far enough.
-    ///
-    /// Versions below the floor are found as long as they exist. [`ReadError::TooOld`] means that some were collected.
+    /// The same for a watch that has missed few changes, however many other keys have. Searches the whole list, without delaying
+    /// new entries. `None`: the watch needs a catch-up.
+    pub fn few_next_versions(
+        &self,
+        range: &KeyRange,
+        after: Timestamp,
+        bytes_max: usize,
+    ) -> Result<Option<NextVersions>, ReadError> {
+        self.found_versions(range, after, bytes_max, |up_to| {
+            let mut first = FirstVersions::new(after, up_to);
+            let mut numbers = self.recent_changes().numbers_after(after)?;
+            let mut found = 0;
+            while !numbers.is_empty() && found <= FEW_CHANGES_MAX {
+                found += self.recent_changes().look_at(&mut numbers, range, &mut first)?;
+            }
+            (found <= FEW_CHANGES_MAX).then_some(first)
+        })
+    }
+
+    /// The next versions from a list of any length. `None`: the list does not go back far enough.
     pub(super) fn listed_versions(
         &self,
         range: &KeyRange,
         after: Timestamp,
         bytes_max: usize,
+    ) -> Result<Option<NextVersions>, ReadError> {
+        self.found_versions(range, after, bytes_max, |up_to| self.recent_changes().first(range, after, up_to))
+    }
+
+    /// Reads the versions that `find` returns up to a timestamp.
+    ///
+    /// Versions below the floor are found as long as they exist. [`ReadError::TooOld`] means that some were collected.
+    fn found_versions(
+        &self,
+        range: &KeyRange,
+        after: Timestamp,
+        bytes_max: usize,
+        find: impl Fn(Timestamp) -> Option<FirstVersions>,
     ) -> Result<Option<NextVersions>, ReadError> {
         loop {
             let row = self.row_with(range)?;
@@ -88,7 +127,7 @@ impl ShardReader {
                 return Ok(Some(NextVersions { versions: Vec::new(), up_to: after }));
             }
 
-            let Some(listed) = self.recent_changes().first(range, after, up_to) else { return Ok(None) };
+            let Some(listed) = find(up_to) else { return Ok(None) };
             let read = self.read_versions(&row, listed, bytes_max);
 
             // After a snapshot, the keys are in another slot.

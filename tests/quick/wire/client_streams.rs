@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 
 use quorate::server::ports::endpoint::{Endpoint, Guard};
 use quorate::server::ports::grpc::kv::KvService;
+use quorate::server::ports::message_streams::into_messages;
 use quorate::server::ports::request_budget::RequestBudget;
 use quorate::wire::batch::RequestBatch;
 use quorate::wire::codec::BoundedCodec;
@@ -69,7 +70,10 @@ impl codegen::Service<http::Request<Body>> for Proxy {
         };
         count.fetch_add(1, Ordering::SeqCst);
         match streams {
-            Streams::Served => codegen::Service::call(&mut self.node, request),
+            Streams::Served => {
+                let answering = codegen::Service::call(&mut self.node, request);
+                Box::pin(async move { answering.await.map(into_messages) })
+            }
             Streams::Unimplemented => Box::pin(ready(Ok(Status::unimplemented("").into_http()))),
             Streams::NeverAnswered => Box::pin(async move {
                 let _open = request;
@@ -127,7 +131,11 @@ impl Proxied {
         let service = Arc::new(RecordingService(fake.clone()));
         let endpoint =
             Endpoint::new(service, Arc::new(made_id), Arc::new(Semaphore::new(100)), Guard::Clients);
-        let kv = KvService::new(Arc::new(endpoint), RequestBudget::new(), CancellationToken::new());
+        let kv = KvService::new(
+            Arc::new(endpoint),
+            RequestBudget::of_clients(&Arc::default()),
+            CancellationToken::new(),
+        );
         let proxy = Proxy { node: KvServer::new(kv), streams, counts: counts.clone() };
         let (listener, address) = listen().await;
         let router = tonic::transport::Server::builder().add_service(proxy);

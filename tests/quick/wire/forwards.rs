@@ -68,6 +68,17 @@ async fn frames_and_calls_name_the_client_for_which_they_are_forwarded() {
 }
 
 #[tokio::test]
+async fn frames_and_calls_say_for_how_long_an_answer_the_sender_has_memory() {
+    let (node, remote) = pair().await;
+    for allowance in [Allowance(65_536), Allowance::UNLIMITED] {
+        for request in [get("k"), write(given_id(), 100_000)] {
+            allowance.around(remote.call(forwarded(request))).await.unwrap();
+            assert_eq!(*node.fake.last_allowance.lock().unwrap(), Some(allowance));
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_request_without_an_answer_delays_no_other_and_ends_with_its_caller() {
     let node = start_with(IdentityCell::of(identity(2)), 2, Duration::ZERO).await;
     let channel = GrpcChannel::of_node(IdentityCell::of(identity(1)));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate::types::inspection::{
-    DiskParts, Inspection, InspectionQuery, KeySample, SampledKey, SlowedCaller,
+    DiskParts, Inspection, InspectionQuery, KeySample, MemoryBudget, SampledKey, SlowedCaller,
 };
 use quorate::types::report::{Load, NodeReport};
 use quorate::types::token_ends::ExpiringToken;
@@ -34,5 +34,8 @@ pub fn inspection() -> Inspection {
     (all.totals.processor_periods, all.totals.throttled_periods) = (20, 21);
     (all.shards, all.failed_conditions, all.slowed_callers) =
         (vec![(ShardId(5), sample(3))], sample(4), vec![caller]);
+    let mut budget = MemoryBudget::new("requests", 22, 23);
+    (budget.waited, budget.refused, all.totals.closed_readers) = (24, 25, 26);
+    all.budgets = vec![budget];
     all
 }

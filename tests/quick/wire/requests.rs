@@ -198,7 +198,7 @@ async fn streams_that_are_not_read_leave_room_for_other_clients() {
     let (node, client) = connected().await;
     fill(&node, 1, 3_900);
     let mut unread = Vec::new();
-    // Together they have more answers than the port has permits, and more bytes than its streams share.
+    // Together they have more answers than the port has permits.
     for _ in 0..20 {
         let mut stream = client.open().await;
         stream.send((0..2 * REQUESTS_MAX as u64).map(|number| get_request(number, "000000"))).await;
@@ -271,7 +271,7 @@ async fn idle_streams_keep_the_buffers_of_large_messages_only_within_the_budget(
     let (_node, client) = connected().await;
     let large = v1::NumberedRequest { traceparent: "-".repeat(8_000_000), ..get_request(1, "k") };
     let mut streams = Vec::new();
-    for expected in [Code::Ok; 8].into_iter().chain([Code::Unavailable]) {
+    for expected in [Code::Ok; 33].into_iter().chain([Code::Unavailable]) {
         let mut stream = client.open().await;
         stream.send([large.clone()]).await;
         assert_eq!(code(&next_answer(&mut stream).await), Code::Ok);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_base::types::inspection::{
-    DiskParts, Inspection, InspectionQuery, KeySample, NodeTotals, SampledKey, SlowedCaller,
+    DiskParts, Inspection, InspectionQuery, KeySample, MemoryBudget, NodeTotals, SampledKey, SlowedCaller,
 };
 use quorate_base::types::report::Load;
 use quorate_base::types::token_ends::ExpiringToken;
@@ -59,6 +59,8 @@ pub fn inspection_out(inspection: Inspection) -> v1::InspectResponse {
             .collect(),
         failed_condition_keys: Some(encode_sample(inspection.failed_conditions)),
         slowed_callers: callers.map(caller_out).collect(),
+        budgets: inspection.budgets.into_iter().map(encode_budget).collect(),
+        closed_readers: inspection.totals.closed_readers,
     }
 }
 
@@ -83,6 +85,7 @@ pub fn inspection_of(message: v1::InspectResponse) -> Result<Inspection> {
     inspection.shards = shards.collect::<Result<_>>()?;
     inspection.failed_conditions = decode_sample(message.failed_condition_keys.unwrap_or_default())?;
     inspection.slowed_callers = message.slowed_callers.into_iter().map(decode_caller).collect();
+    inspection.budgets = message.budgets.into_iter().map(decode_budget).collect();
     Ok(inspection)
 }
 
@@ -113,7 +116,20 @@ fn decode_totals(message: &v1::InspectResponse) -> NodeTotals {
     totals.disk_reads = message.disk_reads;
     totals.processor_periods = message.processor_periods;
     totals.throttled_periods = message.throttled_periods;
+    totals.closed_readers = message.closed_readers;
     totals
+}
+
+fn encode_budget(budget: MemoryBudget) -> v1::MemoryBudget {
+    let MemoryBudget { name, limit_bytes, used_bytes, waited, refused, .. } = budget;
+    v1::MemoryBudget { name, limit_bytes, used_bytes, waited, refused }
+}
+
+fn decode_budget(message: v1::MemoryBudget) -> MemoryBudget {
+    let mut budget = MemoryBudget::new(&message.name, message.limit_bytes, message.used_bytes);
+    budget.waited = message.waited;
+    budget.refused = message.refused;
+    budget
 }
 
 fn encode_token(token: ExpiringToken) -> v1::ExpiringToken {

@@ -14,6 +14,7 @@ use tonic::metadata::MetadataMap;
 use quorate_base::types::request::WriteKind;
 
 use crate::error::{Error, Result};
+use crate::wire::allowance::Allowance;
 use crate::wire::connector::Connector;
 use crate::wire::convert::{kv, required, transactions, transport};
 use crate::wire::origin::Origin;
@@ -123,7 +124,9 @@ impl ForwardStream {
         let body = Some(encode_request(request)?);
         let left = deadline.saturating_duration_since(Instant::now());
         let timeout_us = u64::try_from(left.as_micros()).unwrap_or(u64::MAX).max(1);
-        let frame = |number| Frame { number, timeout_us, origin: Origin::current().0, body };
+        let answer_bytes_max = Allowance::current().to_field();
+        let frame =
+            |number| Frame { number, timeout_us, origin: Origin::current().0, answer_bytes_max, body };
 
         let answer = self.exchange.ask(frame, sent, deadline).await?;
         let answer = answer.ok_or_else(|| Error::unavailable(sent.what, "its stream has failed"))?;

@@ -41,6 +41,11 @@ pub(super) const FAILED_CONDITIONS: &str = "quorate_failed_conditions_total";
 pub(super) const CONNECTIONS: &str = "quorate_connections";
 pub(super) const CONNECTIONS_REFUSED: &str = "quorate_connections_refused_total";
 pub(super) const CALLS_REFUSED: &str = "quorate_calls_refused_total";
+pub(super) const BUDGET_LIMIT: &str = "quorate_budget_limit_bytes";
+pub(super) const BUDGET_USED: &str = "quorate_budget_used_bytes";
+pub(super) const BUDGET_WAITS: &str = "quorate_budget_waits_total";
+pub(super) const BUDGET_REFUSALS: &str = "quorate_budget_refusals_total";
+pub(super) const READERS_CLOSED: &str = "quorate_readers_closed_total";
 pub(super) const STREAM_REQUESTS: &str = "quorate_stream_requests_total";
 pub(super) const SLOW_DISK_READS: &str = "quorate_slow_disk_reads_total";
 pub(super) const ETCD_KEYS_COUNTED: &str = "quorate_etcd_keys_counted_total";
@@ -284,6 +289,21 @@ pub(super) const DECLARED: &[Declared] = &[
         Kind::Counter,
         Unit::Count,
         "Calls refused because a limit of the node was reached. The error of the call names the limit.",
+    ),
+    Declared(BUDGET_LIMIT, Kind::Gauge, Unit::Bytes, "Size of each budget of memory."),
+    Declared(BUDGET_USED, Kind::Gauge, Unit::Bytes, "Memory that each budget holds."),
+    Declared(BUDGET_WAITS, Kind::Counter, Unit::Count, "Requests that have waited for a budget of memory."),
+    Declared(
+        BUDGET_REFUSALS,
+        Kind::Counter,
+        Unit::Count,
+        "Requests refused because a budget of memory was full.",
+    ),
+    Declared(
+        READERS_CLOSED,
+        Kind::Counter,
+        Unit::Count,
+        "Connections closed because they took no answer while a budget of memory was full.",
     ),
     Declared(
         STREAM_REQUESTS,

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -197,6 +198,7 @@ impl Boot {
             snapshot_throttle: Arc::clone(&snapshot_throttle),
             apply_threads: Arc::default(),
             disk_reads: Default::default(),
+            catch_up_turns: Arc::new(Semaphore::new(self.changes.steps_max)),
             questions,
             raft: self.raft.clone(),
             consensus: self.consensus.clone(),

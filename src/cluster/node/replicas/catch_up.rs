@@ -1,9 +1,10 @@
 //! Runs the steps of a replica's catch-ups for the watches that need them, and removes the catch-ups afterwards.
 
+use std::future::pending;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use quorate_base::env::sync::Locked;
@@ -15,12 +16,24 @@ use quorate_storage::shard::{ReadError, ShardReader};
 
 /// How often unused catch-ups are removed.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+/// After this wait for its turn, a watch searches the list of recent changes. That costs more than a short step.
+const SEARCH_AFTER: Duration = Duration::from_millis(50);
 
 pub(super) struct CatchUpDriver {
     /// One step at a time, so that many late watches do not take all threads.
     turn: Semaphore,
+    /// The steps of all replicas of the node, which limit their memory.
+    node_turns: Arc<Semaphore>,
+    /// One search at a time.
+    search_turn: Semaphore,
     /// Locked only on threads for blocking work.
     shared: Arc<Mutex<Shared>>,
+}
+
+/// The right to take a step.
+struct Turn<'a> {
+    _of_replica: SemaphorePermit<'a>,
+    of_node: OwnedSemaphorePermit,
 }
 
 #[derive(Default)]
@@ -31,8 +44,13 @@ struct Shared {
 }
 
 impl CatchUpDriver {
-    pub(super) fn new() -> CatchUpDriver {
-        CatchUpDriver { turn: Semaphore::new(1), shared: Arc::default() }
+    pub(super) fn new(node_turns: Arc<Semaphore>) -> CatchUpDriver {
+        CatchUpDriver {
+            turn: Semaphore::new(1),
+            node_turns,
+            search_turn: Semaphore::new(1),
+            shared: Arc::default(),
+        }
     }
 
     /// The next page for a late watch. `None`: the time is over. Cancel-safe: a later call continues the work.
@@ -48,11 +66,22 @@ impl CatchUpDriver {
     ) -> Result<Option<NextVersions>, ReadError> {
         let mut is_long = false;
         loop {
-            let Ok(_turn) = timeout_at(until, self.turn.acquire()).await else { return Ok(None) };
+            // Both are cancel-safe.
+            let turn = tokio::select! {
+                biased;
+                turn = timeout_at(until, self.take_turn()) => turn,
+                page = self.search(reader, range, after, bytes_max), if !is_long => return page.map(Some),
+            };
+            let Ok(Turn { _of_replica, of_node }) = turn else { return Ok(None) };
+
             let shared = Arc::clone(&self.shared);
             let reader = reader.clone();
             let range = range.clone();
-            let work = move || step(&shared, &reader, &range, after, bytes_max);
+            let work = move || {
+                // The step goes on if the caller is cancelled.
+                let _of_node = of_node;
+                step(&shared, &reader, &range, after, bytes_max)
+            };
 
             // Long work leaves a busy node to its writers.
             let page = if is_long { background(work).await? } else { offload(work).await? };
@@ -60,6 +89,34 @@ impl CatchUpDriver {
                 return Ok(page);
             }
             is_long = true;
+        }
+    }
+
+    async fn take_turn(&self) -> Turn<'_> {
+        let _of_replica = self.turn.acquire().await.expect("it is never closed");
+        let of_node = Arc::clone(&self.node_turns).acquire_owned().await.expect("it is never closed");
+        Turn { _of_replica, of_node }
+    }
+
+    /// Serves a watch that is behind only because other keys have changed, while the steps of others take long. Otherwise it never
+    /// returns.
+    async fn search(
+        &self,
+        reader: &ShardReader,
+        range: &KeyRange,
+        after: Timestamp,
+        bytes_max: usize,
+    ) -> Result<NextVersions, ReadError> {
+        sleep(SEARCH_AFTER).await;
+        let turn = self.search_turn.acquire().await;
+        let reader = reader.clone();
+        let range = range.clone();
+        let found = offload(move || reader.few_next_versions(&range, after, bytes_max)).await;
+        drop(turn);
+
+        match found.transpose() {
+            Some(found) => found,
+            None => pending().await,
         }
     }
 }
@@ -124,7 +181,7 @@ mod tests {
         let machine = ShardMachine::open(engine, slots, ReplicaId(1), Arc::new(|_| false));
         let reader = machine.unwrap().unwrap().reader();
 
-        let driver = CatchUpDriver::new();
+        let driver = CatchUpDriver::new(Arc::new(Semaphore::new(1)));
         let until = Instant::now();
         let turn = driver.turn.acquire().await;
         assert_eq!(driver.next_page(&reader, &range, Timestamp::ZERO, 1, until).await.unwrap(), None);

@@ -16,6 +16,7 @@
 use std::sync::Arc;
 
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 
 use quorate_api::error::Error;
 use quorate_api::wire::request::Channel;
@@ -141,6 +142,8 @@ pub struct Opener {
     pub apply_threads: Arc<raft::ApplyThreads>,
     /// For the gets of all replicas.
     pub disk_reads: DiskReads,
+    /// For the steps of the catch-ups of all replicas.
+    pub catch_up_turns: Arc<Semaphore>,
     /// Sends the questions of the readers of all groups.
     pub questions: ReadQuestions,
     /// The options of all groups.
@@ -405,7 +408,9 @@ impl Opener {
     ) -> Result<(), OpenError> {
         let row = reader.row();
         let (clock, channel) = (self.clock.clone(), Arc::clone(&self.channel));
-        let replica = Replica::start(group.clone(), reader, clock, channel, self.disk_reads.clone(), tasks);
+        let turns = Arc::clone(&self.catch_up_turns);
+        let replica =
+            Replica::start(group.clone(), reader, clock, channel, self.disk_reads.clone(), turns, tasks);
         self.stores.registry.add_shard(row.descriptor.id, replica);
         match &row.split_origin {
             Some(split_origin) if self.leads(split_origin) => Ok(group.elect().await?),

@@ -4,12 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 
 use quorate_api::error::{Error, Result};
 use quorate_api::etcd::names::sampled_key;
+use quorate_api::wire::allowance::Allowance;
 use quorate_api::wire::request::{
     BatchGet, ChangesPage, Channel, Confirmation, ConsistentSnapshot, Get, Page, ReadChanges, ReadableShard,
     Scan,
@@ -18,6 +19,7 @@ use quorate_api::wire::trace::{Kind, Span};
 use quorate_base::env::disk_reads::DiskReads;
 use quorate_base::env::tasks::{TaskSet, offload};
 use quorate_base::hlc::OBSERVE_AHEAD_MS_MAX;
+use quorate_base::types::key::REQUEST_BYTES_MAX;
 use quorate_base::types::request::{
     Answered, KeyVersion, ReadKind, StoredValue, Write, WriteAnswer, WriteOutcome,
 };
@@ -74,6 +76,7 @@ impl Replica {
         clock: ClusterClock,
         channel: Arc<dyn Channel>,
         disk_reads: DiskReads,
+        catch_up_turns: Arc<Semaphore>,
         tasks: &mut TaskSet,
     ) -> Replica {
         let (writes, waiting) = mpsc::channel(WRITES_WAITING_MAX);
@@ -100,7 +103,7 @@ impl Replica {
             reservations: Arc::default(),
             watchers: Watchers::default(),
             freshness: Freshness::default(),
-            catch_ups: CatchUpDriver::new(),
+            catch_ups: CatchUpDriver::new(catch_up_turns),
             disk_reads,
         };
         let replica = Replica { inner: Arc::new(inner) };
@@ -378,9 +381,10 @@ impl Replica {
     pub async fn batch_get(&self, get: BatchGet) -> Result<(Vec<Option<StoredValue>>, Answered)> {
         self.ready(get.read).await?;
         self.read_early(&get.keys).await;
+        let bytes_max = REQUEST_BYTES_MAX.min(Allowance::current().0);
         let read_at = async |at| {
             let (reader, keys) = (self.reader().clone(), get.keys.clone());
-            offload(move || reader.get_many(&keys, at)).await
+            self.offload_read(move || reader.get_many(&keys, at, bytes_max)).await
         };
         let read = match read_at(get.read.at()).await {
             Err(ReadError::Undecided) => {
@@ -441,7 +445,9 @@ impl Replica {
     pub async fn changes(&self, wanted: ReadChanges) -> Result<ChangesPage> {
         self.wait_decided(Scope::Range(&wanted.range), wanted.up_to).await?;
         let (reader, start) = (self.reader().clone(), wanted.range.start.clone());
-        let page = offload(move || reader.changes(&wanted)).await.map_err(|error| self.read_error(error))?;
+        let allowance = Allowance::current();
+        let page = self.offload_read(move || reader.changes_within(&wanted, allowance.0)).await;
+        let page = page.map_err(|error| self.read_error(error))?;
         let bytes = page.versions.iter().map(KeyVersion::bytes);
         self.load_counter().count(&start, bytes.sum());
         Ok(page)
@@ -473,7 +479,17 @@ impl Replica {
             return read;
         }
         let (reader, asked) = (self.reader().clone(), scan.clone());
-        offload(move || reader.scan(&asked)).await
+        let allowance = Allowance::current();
+        self.offload_read(move || reader.scan_within(&asked, allowance.0)).await
+    }
+
+    /// Reads values on a thread for blocking work. Few reads run at once that have only an allowance, and no claim on memory.
+    async fn offload_read<T: Send + 'static>(&self, read: impl FnOnce() -> T + Send + 'static) -> T {
+        if Allowance::current() == Allowance::UNLIMITED {
+            offload(read).await
+        } else {
+            self.inner.disk_reads.run_unclaimed(read).await
+        }
     }
 
     /// Whether a consistent snapshot that begins here would have an old timestamp. History is kept relative

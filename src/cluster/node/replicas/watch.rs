@@ -66,7 +66,7 @@ impl Replica {
         &self,
         range: &KeyRange,
         mut after: Timestamp,
-        bytes_max: usize,
+        page_bytes: impl Fn() -> usize,
         wait: Duration,
         deadline: Instant,
     ) -> Result<Watched> {
@@ -76,7 +76,7 @@ impl Replica {
             spawn(self.clone().wake_watchers(self.group().applied(), seen, bounds));
         });
         loop {
-            let watched = self.next_versions(range, after, bytes_max, deadline).await?;
+            let watched = self.next_versions(range, after, page_bytes(), deadline).await?;
             let now = Instant::now();
             match &watched {
                 Watched::Next(next) if next.versions.is_empty() && now < until => after = next.up_to,

@@ -5,12 +5,11 @@ use std::convert::Infallible;
 use axum::body::Body;
 use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
-use axum::http::header::{CONTENT_LENGTH, ORIGIN};
+use axum::http::header::ORIGIN;
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Extension, Router};
-use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, TryStreamExt};
 
 use quorate_api::wire::etcd_json::JsonMethod;
 
@@ -20,9 +19,6 @@ use crate::ports::etcd_json::translation::{JsonApi, JsonBody};
 
 /// Some clients still use the prefixes of etcd 3.3 and earlier.
 const PREFIXES: [&str; 3] = ["/v3", "/v3beta", "/v3alpha"];
-
-/// A connection with HTTP/1.1 copies each part of an answer into a buffer, which never shrinks.
-const PART_BYTES: usize = 256 * 1024;
 
 const REFUSAL: &str = "refused: web pages may not call the etcd API\n";
 
@@ -48,22 +44,14 @@ async fn call(
     };
     let (head, body) = request.into_parts();
     let body = body.into_data_stream().map_err(|error| error.to_string()).boxed();
+    let destination = api.destination(&peer, method);
     let answer = api.call(method, (peer, &head.headers), body).await;
     let body = match answer.body {
-        JsonBody::Whole(json) => in_parts(json),
-        JsonBody::Lines(lines) => Body::from_stream(lines.map(Ok::<_, Infallible>)).into_response(),
+        JsonBody::Whole(json) => Body::from(json),
+        JsonBody::Lines(lines) => Body::from_stream(lines.map(Ok::<_, Infallible>)),
     };
+    let body = Body::new(destination.count(body, answer.exemption));
     // Without the second header, nginx holds the lines of a watch back until its buffer is full.
     let headers = [("content-type", "application/json"), ("x-accel-buffering", "no")];
     (answer.status, headers, body).into_response()
-}
-
-fn in_parts(json: Bytes) -> Response {
-    if json.len() <= PART_BYTES {
-        return Body::from(json).into_response();
-    }
-
-    let parts: Vec<Bytes> = json.chunks(PART_BYTES).map(|part| json.slice_ref(part)).collect();
-    let body = Body::from_stream(stream::iter(parts).map(Ok::<_, Infallible>));
-    ([(CONTENT_LENGTH, json.len())], body).into_response()
 }

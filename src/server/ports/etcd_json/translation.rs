@@ -20,8 +20,9 @@ use quorate_api::wire::etcd_json::JsonMethod;
 use quorate_api::wire::request::EtcdRefusal;
 
 use crate::access::callers;
-use crate::etcd::answer_budget::UnsentAnswer;
+use crate::memory::readers::Exemption;
 use crate::ports::accept::Peer;
+use crate::ports::answer_body::Destination;
 use crate::ports::grpc::etcd::MESSAGE_BYTES_MAX;
 use crate::ports::request_budget::RequestBudget;
 
@@ -46,6 +47,8 @@ pub(crate) struct JsonApi {
 pub(crate) struct JsonAnswer {
     pub(crate) status: StatusCode,
     pub(crate) body: JsonBody,
+    /// Set for a list that is longer than the budget for answers allows.
+    pub(crate) exemption: Option<Exemption>,
 }
 
 /// The body of an answer.
@@ -63,6 +66,11 @@ impl JsonApi {
         public_budget: RequestBudget,
     ) -> JsonApi {
         JsonApi { services, budget, public_budget }
+    }
+
+    /// Where the answers to a call go.
+    pub(super) fn destination(&self, peer: &Peer, method: JsonMethod) -> Destination {
+        self.budget.destination(peer, method.grpc_path)
     }
 
     /// Calls a method.
@@ -85,7 +93,7 @@ impl JsonApi {
             .inspect_err(move |status| drop(seen.set(status.clone())));
 
         let Ok(response) = self.services.clone().call(request(method, peer, headers, requests)).await;
-        let unsent: Option<UnsentAnswer> = response.extensions().get().cloned();
+        let exemption = response.extensions().get().cloned();
         let mut responses = messages(response).map(move |response| {
             method.response(response?).map_err(|error| Status::internal(error.to_string()))
         });
@@ -100,9 +108,9 @@ impl JsonApi {
             JsonBody::Lines(stream::iter(first).chain(responses).map(line).boxed())
         } else {
             let json = first.map_or_else(String::new, |first| first.unwrap_or_else(error));
-            JsonBody::Whole(UnsentAnswer::attach(unsent.as_ref(), json.into()))
+            JsonBody::Whole(json.into())
         };
-        JsonAnswer { status, body }
+        JsonAnswer { status, body, exemption }
     }
 }
 
@@ -126,7 +134,7 @@ async fn read(
     let mut held = budget.take(0)?;
     while let Some(part) = body.next().await {
         let part = part.map_err(Status::aborted)?;
-        held.merge(budget.take(part.len())?);
+        held.merge(budget.take_part(part.len(), json.len() + part.len())?);
         if json.len() + part.len() > JSON_BYTES_MAX {
             return Err(refusal_status(EtcdRefusal::TooLarge));
         }

@@ -12,12 +12,14 @@ use std::time::Duration;
 use futures::future::{AbortHandle, BoxFuture, abortable};
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt, StreamExt};
+use prost::Message as _;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Status, Streaming};
 
 use quorate_api::error::{Error, Result};
+use quorate_api::wire::allowance::Allowance;
 use quorate_api::wire::convert::{kv, transactions, transport as convert};
 use quorate_api::wire::origin::Origin;
 use quorate_api::wire::proto::v1;
@@ -31,8 +33,13 @@ use quorate_api::wire::streams::outbox::{Outbox, WaitingFrames};
 use quorate_base::env::tasks::{spawn, spawn_on};
 use quorate_base::types::caller::Caller;
 
+use crate::memory::budgets::{Budgets, Receiver};
 use crate::ports::CALLS_PER_NODE_MAX;
 use crate::ports::endpoint::{CallContext, Endpoint, OVERLOADED_RETRY, overloaded};
+use crate::ports::request_budget::RequestBudget;
+
+/// A shorter step of a write to several shards needs no budget.
+const SHORT_BYTES_MAX: usize = 1024;
 
 /// Answers forwarded requests.
 pub struct ForwardEndpoint {
@@ -40,6 +47,8 @@ pub struct ForwardEndpoint {
     pub endpoint: Arc<Endpoint>,
     /// Where reads and writes of keys are answered. `None`: where they arrive.
     pub runtime: Option<Handle>,
+    /// For the requests in progress, and for their answers.
+    pub budget: RequestBudget,
 }
 
 impl ForwardEndpoint {
@@ -53,6 +62,7 @@ impl ForwardEndpoint {
         let outbox = Arc::new(Outbox::default());
         let receiver = ForwardReceiver {
             endpoint: self.endpoint.clone(),
+            budget: self.budget.clone(),
             outbox: outbox.clone(),
             answers: FuturesUnordered::new(),
             in_progress: HashMap::new(),
@@ -89,6 +99,7 @@ async fn serve(
 /// Receives the requests of one stream.
 struct ForwardReceiver {
     endpoint: Arc<Endpoint>,
+    budget: RequestBudget,
     outbox: Arc<Outbox<Frame>>,
     /// The number of each request, and its response unless it was cancelled.
     answers: FuturesUnordered<BoxFuture<'static, (u64, Option<Answer>)>>,
@@ -133,8 +144,21 @@ impl ForwardReceiver {
             let error = overloaded("requests in progress of another node", OVERLOADED_RETRY);
             return self.push(number, Some(failed(&error)));
         }
-        let timeout = Duration::from_micros(frame.timeout_us);
-        let answering = answer(self.endpoint.clone(), timeout, Origin(frame.origin), frame.body);
+        let bytes = match self.budget.take(written_bytes(&frame)) {
+            Ok(bytes) => bytes,
+            Err(error) => return self.push(number, Some(failed(&error))),
+        };
+
+        let caller = CallContext {
+            caller: Caller::NODE,
+            forwarded: true,
+            origin: Origin(frame.origin),
+            allowance: Allowance::of_field(frame.answer_bytes_max),
+            deadline: Some(Duration::from_micros(frame.timeout_us)),
+            trace: None,
+        };
+        let answering = answer(self.endpoint.clone(), Arc::clone(self.budget.budgets()), caller, frame.body);
+        let answering = answering.inspect(move |_| drop(bytes));
         let (answering, request) = abortable(answering);
         self.in_progress.insert(number, request);
         let or_failed = |answer: Result<Answer>| answer.unwrap_or_else(|error| failed(&error));
@@ -165,6 +189,12 @@ async fn next_message(
     requests.message().await
 }
 
+/// The bytes that a request keeps in memory while it is in progress. Other requests are short, and decide writes that hold keys.
+fn written_bytes(frame: &forward_request::Frame) -> usize {
+    let bytes = frame.encoded_len();
+    if matches!(frame.body, Some(Body::Write(_))) || bytes > SHORT_BYTES_MAX { bytes } else { 0 }
+}
+
 fn failed(error: &Error) -> Answer {
     Answer::Failed(to_detail(error, None))
 }
@@ -172,12 +202,10 @@ fn failed(error: &Error) -> Answer {
 /// Answers one request, whose caller the sender has checked.
 async fn answer(
     endpoint: Arc<Endpoint>,
-    timeout: Duration,
-    origin: Origin,
+    budgets: Arc<Budgets>,
+    caller: CallContext,
     body: Option<Body>,
 ) -> Result<Answer> {
-    let caller =
-        CallContext { caller: Caller::NODE, forwarded: true, origin, deadline: Some(timeout), trace: None };
     match body {
         Some(Body::Write(write)) => {
             let id = kv::decode_given_request_id(&write.request_id)?;
@@ -187,7 +215,14 @@ async fn answer(
         }
         Some(Body::Get(get)) => {
             let (get, _) = kv::decode_get(get)?;
-            let reading = async move { endpoint.ask_as_client(caller, KeyRequest::get(get), None).await };
+            let reading = async move {
+                let (mut found, answered) =
+                    endpoint.ask_as_client(caller, KeyRequest::get(get), None).await?;
+                if let Some(found) = &mut found {
+                    budgets.count_while_kept(Receiver::Node, found.value.len(), &mut found.value);
+                }
+                Ok((found, answered))
+            };
             let read = AbortOnDropHandle::new(tokio::spawn(reading)).await;
             let read = read.map_err(|error| Error::Internal(format!("read a key: {error}")))?;
             read.map(|found| Answer::Get(kv::encode_get_response(found)))

@@ -21,12 +21,14 @@ use quorate_api::wire::request::{KeyRequest, KeyspacePosition, Page};
 use quorate_base::types::ClusterId;
 use quorate_client::WatchOptions;
 
+use crate::memory::budgets::Budgets;
 use crate::ports::SCANS_OPEN_MAX;
 use crate::ports::endpoint::{CallContext, DEADLINE_DEFAULT, Endpoint, OVERLOADED_RETRY, overloaded};
 use crate::ports::grpc::key_calls::{KeyCalls, keyspace_position_of, stopping};
 use crate::ports::grpc::request_stream;
 use crate::ports::grpc::watches;
 use crate::ports::grpc::watches::Watcher;
+use crate::ports::message_streams::respond;
 use crate::ports::request_budget::RequestBudget;
 
 /// Maximum number of keys in one page of a scan. Between pages other requests are served.
@@ -46,6 +48,61 @@ impl KvService {
     pub fn new(endpoint: Arc<Endpoint>, budget: RequestBudget, closing: CancellationToken) -> KvService {
         let calls = Arc::new(KeyCalls::new(endpoint, closing));
         KvService { calls, scans: Arc::new(Semaphore::new(SCANS_OPEN_MAX)), budget }
+    }
+
+    /// All budgets of the node.
+    pub(in crate::ports) fn budgets(&self) -> &Budgets {
+        self.budget.budgets()
+    }
+
+    /// The messages of `Kv.Scan`.
+    pub(in crate::ports) async fn scan_pages(
+        &self,
+        request: Request<v1::ScanRequest>,
+    ) -> Result<BoxStream<'static, Result<v1::ScanResponse, Status>>, Status> {
+        let caller = self.admit(&request)?;
+        let keyspace_position =
+            keyspace_position_of(&request.get_ref().keyspace, &request.get_ref().resume_key);
+        let keyspace_position = keyspace_position?;
+        let (whole, cluster) = kv::decode_scan(request.into_inner())?;
+        let Ok(open) = self.scans.clone().try_acquire_owned() else {
+            return Err(overloaded("open scans", OVERLOADED_RETRY).into());
+        };
+        let pages = Pages {
+            endpoint: self.calls.endpoint.clone(),
+            ends: caller.deadline.and_then(|deadline| Instant::now().checked_add(deadline)),
+            caller,
+            cluster,
+            keyspace_position,
+            left: Some(whole),
+            _open: open,
+        };
+        // The headers and the first page are sent together, which saves clients and nodes a wake-up.
+        let Some((first, left)) = pages.next().await else {
+            return Ok(stream::empty().boxed());
+        };
+        let later = stream::unfold(left, Pages::next);
+        Ok(stream::once(ready(first)).chain(later).boxed())
+    }
+
+    /// The messages of `Kv.Watch`.
+    pub(in crate::ports) fn watch_messages(
+        &self,
+        request: Request<v1::WatchRequest>,
+    ) -> Result<BoxStream<'static, Result<v1::WatchResponse, Status>>, Status> {
+        let caller = self.admit(&request)?;
+        let keyspace = kv::decode_keyspace(&request.get_ref().keyspace)?;
+        let (kv::Watch { ranges, start, progress }, cluster) = kv::decode_watch(request.into_inner())?;
+        let budgets = Arc::clone(self.budget.budgets());
+        let watcher = Watcher { endpoint: self.calls.endpoint.clone(), budgets, caller, cluster, keyspace };
+        let messages = watches::messages(watcher, WatchOptions { ranges, start, progress });
+        let (closing, open) = (self.calls.closing.clone(), self.calls.open_watch()?);
+        let end = stream::once(async move {
+            drop(open);
+            closing.is_cancelled().then(|| Err(stopping()))
+        });
+        let messages = messages.take_until(self.calls.closing.clone().cancelled_owned());
+        Ok(messages.chain(end.filter_map(ready)).boxed())
     }
 
     fn admit<T>(&self, request: &Request<T>) -> Result<CallContext, Status> {
@@ -105,46 +162,13 @@ impl Kv for KvService {
     type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Status>>;
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
-        let caller = self.admit(&request)?;
-        let keyspace_position =
-            keyspace_position_of(&request.get_ref().keyspace, &request.get_ref().resume_key);
-        let keyspace_position = keyspace_position?;
-        let (whole, cluster) = kv::decode_scan(request.into_inner())?;
-        let Ok(open) = self.scans.clone().try_acquire_owned() else {
-            return Err(overloaded("open scans", OVERLOADED_RETRY).into());
-        };
-        let pages = Pages {
-            endpoint: self.calls.endpoint.clone(),
-            ends: caller.deadline.and_then(|deadline| Instant::now().checked_add(deadline)),
-            caller,
-            cluster,
-            keyspace_position,
-            left: Some(whole),
-            _open: open,
-        };
-        // The headers and the first page are sent together, which saves clients and nodes a wake-up.
-        let Some((first, left)) = pages.next().await else {
-            return Ok(Response::new(stream::empty().boxed()));
-        };
-        let later = stream::unfold(left, Pages::next);
-        Ok(Response::new(stream::once(ready(first)).chain(later).boxed()))
+        self.scan_pages(request).await.map(respond)
     }
 
     type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let caller = self.admit(&request)?;
-        let keyspace = kv::decode_keyspace(&request.get_ref().keyspace)?;
-        let (kv::Watch { ranges, start, progress }, cluster) = kv::decode_watch(request.into_inner())?;
-        let watcher = Watcher { endpoint: self.calls.endpoint.clone(), caller, cluster, keyspace };
-        let messages = watches::messages(watcher, WatchOptions { ranges, start, progress });
-        let (closing, open) = (self.calls.closing.clone(), self.calls.open_watch()?);
-        let end = stream::once(async move {
-            drop(open);
-            closing.is_cancelled().then(|| Err(stopping()))
-        });
-        let messages = messages.take_until(self.calls.closing.clone().cancelled_owned());
-        Ok(Response::new(messages.chain(end.filter_map(ready)).boxed()))
+        self.watch_messages(request).map(respond)
     }
 
     type RequestsStream = BoxStream<'static, Result<v1::AnswerBatch, Status>>;
@@ -154,7 +178,7 @@ impl Kv for KvService {
         request: Request<Streaming<RequestBatch>>,
     ) -> Result<Response<Self::RequestsStream>, Status> {
         let (calls, caller) = (Arc::clone(&self.calls), self.admit(&request)?);
-        Ok(Response::new(request_stream::serve(calls, caller, self.budget.clone(), request.into_inner())))
+        Ok(respond(request_stream::serve(calls, caller, self.budget.clone(), request.into_inner())))
     }
 }
 

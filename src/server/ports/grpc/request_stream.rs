@@ -34,6 +34,7 @@ use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::spawn;
 use quorate_base::telemetry::metrics;
 
+use crate::memory::budget::Claim;
 use crate::ports::endpoint::CallContext;
 use crate::ports::grpc::key_calls::KeyCalls;
 use crate::ports::grpc::stream_answers::{Answers, stream_full};
@@ -48,8 +49,8 @@ const REQUESTS_PER_TASK_MAX: usize = 64;
 const REFUSAL_TIME: Duration = Duration::from_micros(500);
 /// The refusals of this time cause no pause, so that all requests in progress can fail at once, as during an election.
 const REFUSALS_BURST: Duration = Duration::from_secs(1);
-/// The buffer of a message up to this size is not taken from the budget. The libraries send no larger ones.
-const BUFFER_BYTES_FREE: usize = 512 * 1024;
+/// The buffer of a message up to this size is not taken from the budget. Each connection has buffers of that size.
+const BUFFER_BYTES_FREE: usize = 16 * 1024;
 /// After `closing`, the node waits this long for the client to close the stream. Until then, requests that are on their way are
 /// refused, instead of having an unknown outcome.
 const CLOSING_MAX: Duration = Duration::from_millis(500);
@@ -61,7 +62,7 @@ pub(super) fn serve(
     budget: RequestBudget,
     batches: Streaming<RequestBatch>,
 ) -> BoxStream<'static, Result<AnswerBatch, Status>> {
-    let answers = Answers::new(budget.clone());
+    let answers = Answers::new(Arc::clone(budget.budgets()));
     let shared =
         Arc::new(StreamState { answers, in_progress: Mutex::default(), refusals: AtomicU32::new(0) });
     let reader = Reader {
@@ -166,7 +167,7 @@ struct AcceptedRequest {
     answering: BoxFuture<'static, Result<Answer, Status>>,
     cancelled: Option<AbortRegistration>,
     /// Its bytes and its permit in the budget of the port.
-    permits: [OwnedSemaphorePermit; 2],
+    permits: (Claim, OwnedSemaphorePermit),
 }
 
 impl AcceptedRequest {
@@ -190,7 +191,7 @@ struct Reader {
     caller: CallContext,
     budget: RequestBudget,
     /// The bytes of the largest message so far, if it was large.
-    buffer: Option<OwnedSemaphorePermit>,
+    buffer: Option<Claim>,
     /// Each refusal advances this by `REFUSAL_TIME`. Reading pauses while it is more than `REFUSALS_BURST` ahead.
     refused_until: Instant,
     /// Cancelled when the stream takes no more requests.
@@ -242,11 +243,10 @@ impl Reader {
                 self.shared.answers.send_message(false);
             }
 
-            let mut bytes = self.budget.take(requests.iter().map(Bytes::len).sum());
+            let mut bytes = self.budget.take(requests.iter().map(Bytes::len).sum()).map_err(Status::from);
             for chunk in requests.chunks(REQUESTS_PER_TASK_MAX) {
                 debug_assert!(self.ready.is_empty(), "an accepted request has no task");
-                self.shared.answers.wait_for_room().await;
-                self.wait_after_refusals().await;
+                self.maybe_pause().await?;
 
                 let is_closing = self.closing.is_cancelled();
                 for request in chunk {
@@ -262,33 +262,42 @@ impl Reader {
         Ok(())
     }
 
-    async fn wait_after_refusals(&mut self) {
+    /// Waits while many answers are unread, and after many refusals. Fails if the node has no memory for what arrives meanwhile.
+    async fn maybe_pause(&mut self) -> Result<(), Status> {
+        if !self.shared.answers.has_room() {
+            let _window = self.budget.take_window()?;
+            self.shared.answers.wait_for_room().await;
+        }
+
         let refusals = self.shared.refusals.swap(0, Ordering::Relaxed);
         if refusals == 0 {
-            return;
+            return Ok(());
         }
 
         let now = Instant::now();
         self.refused_until = self.refused_until.max(now) + refusals * REFUSAL_TIME;
         if self.refused_until > now + REFUSALS_BURST {
+            let _window = self.budget.take_window()?;
             sleep_until(self.refused_until - REFUSALS_BURST).await;
         }
+        Ok(())
     }
 
     /// tonic keeps the buffer of the largest message until the stream ends. Closes the stream if the port has no room for it.
     fn count_buffer(&mut self, bytes: usize) {
-        if bytes <= self.buffer.as_ref().map_or(BUFFER_BYTES_FREE, OwnedSemaphorePermit::num_permits) {
+        if bytes <= self.buffer.as_ref().map_or(BUFFER_BYTES_FREE, Claim::bytes) {
             return;
         }
 
-        self.buffer = self.budget.take_for_stream(bytes);
+        drop(self.buffer.take());
+        self.buffer = self.budget.take_for_stream(bytes).ok();
         if self.buffer.is_none() {
             self.closing.cancel();
         }
     }
 
     /// Accepts, refuses or cancels a request. An error ends the stream.
-    fn take(&mut self, encoded: &[u8], bytes: Result<OwnedSemaphorePermit, Status>) -> Result<(), Status> {
+    fn take(&mut self, encoded: &[u8], bytes: Result<Claim, Status>) -> Result<(), Status> {
         // A copy, so that a slow request does not keep its whole message in memory.
         let request = EncodedRequest::decode(Bytes::copy_from_slice(encoded))
             .map_err(|error| Status::invalid_argument(format!("decode a request of the stream: {error}")))?;
@@ -310,11 +319,11 @@ impl Reader {
     fn accept(
         &self,
         EncodedRequest { number, timeout_ms, traceparent, kind }: EncodedRequest,
-        bytes: Result<OwnedSemaphorePermit, Status>,
+        bytes: Result<Claim, Status>,
     ) -> Result<AcceptedRequest, Box<Answer>> {
         let refused = |status: Status| Box::new(failed(&status));
         let kind = kind.ok_or_else(|| refused(unknown_kind()))?;
-        let permits = [bytes.map_err(refused)?, self.budget.open_call().map_err(refused)?];
+        let permits = (bytes.map_err(refused)?, self.budget.open_call().map_err(refused)?);
         let cancelled = self.shared.in_progress.locked().add(number, &kind)?;
 
         let traceparent = if traceparent.is_empty() { None } else { Some(&traceparent[..]) };
@@ -384,12 +393,9 @@ fn answer(
 }
 
 /// The bytes of one request, out of those of its message.
-fn split_permit(
-    message: &mut Result<OwnedSemaphorePermit, Status>,
-    bytes: usize,
-) -> Result<OwnedSemaphorePermit, Status> {
+fn split_permit(message: &mut Result<Claim, Status>, bytes: usize) -> Result<Claim, Status> {
     let message = message.as_mut().map_err(|status| status.clone())?;
-    Ok(message.split(bytes).expect("a message has taken the bytes of all its requests"))
+    Ok(message.split(bytes))
 }
 
 fn failed(status: &Status) -> Answer {

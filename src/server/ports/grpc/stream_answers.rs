@@ -1,16 +1,15 @@
 //! The answers of one stream `Kv.Requests` that the connection has not taken yet.
 //!
-//! A read of 20 bytes can return 1 MiB, so the limits for requests do not bound their answers. Answers have a budget in
-//! each stream, and one in all streams of a port. They keep nothing of the budget for requests, so that a client that does not read
+//! A read of 20 bytes can return 1 MiB, so the limits for requests do not bound their answers. Answers have a limit in
+//! each stream, and count in the node's budget for answers. They keep nothing of the budget for requests, so that a client that does not read
 //! takes nothing that others need.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
@@ -20,13 +19,12 @@ use quorate_api::wire::status::{to_failure, to_status};
 use quorate_base::env::sync::Locked;
 use quorate_base::env::turn::wake_after_turn;
 
+use crate::memory::budget::Claim;
+use crate::memory::budgets::{Budgets, Receiver};
 use crate::ports::endpoint::{OVERLOADED_RETRY, overloaded};
-use crate::ports::request_budget::RequestBudget;
 
 /// Bytes of unread answers in one stream. Full: a read whose answer does not fit gets `OVERLOADED`.
 pub const UNREAD_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Each stream can have this many bytes of unread answers, even if other streams have used up the budget of the port.
-const OWN_BYTES: usize = 256 * 1024;
 /// With this many unread answers, or half of the bytes, the node reads no further requests.
 const UNREAD_ANSWERS_ENOUGH: usize = 1_024;
 /// A larger answer gets a message of its own, and smaller ones pass it.
@@ -38,7 +36,7 @@ const UNREAD_MAX: Duration = Duration::from_secs(30);
 
 /// The unread answers of a stream.
 pub(super) struct Answers {
-    budget: RequestBudget,
+    budgets: Arc<Budgets>,
     queues: Mutex<Queues>,
 }
 
@@ -63,12 +61,12 @@ struct Queues {
 struct Unread {
     answer: NumberedAnswer,
     bytes: usize,
-    _room: Option<OwnedSemaphorePermit>,
+    _claim: Claim,
 }
 
 impl Answers {
-    pub(super) fn new(budget: RequestBudget) -> Answers {
-        Answers { budget, queues: Mutex::default() }
+    pub(super) fn new(budgets: Arc<Budgets>) -> Answers {
+        Answers { budgets, queues: Mutex::default() }
     }
 
     /// Adds an answer. The connection gets it at the end of this pass. Failures and answers to writes are small, and always fit.
@@ -76,16 +74,16 @@ impl Answers {
         let bytes = kind.encoded_len();
         let is_read = matches!(kind, Kind::Get(_) | Kind::BatchGet(_) | Kind::Follow(_));
         let mut queues = self.queues.locked();
-        let mut room = None;
-        if is_read && queues.bytes + bytes > OWN_BYTES {
-            room = self.budget.take_for_stream(bytes).filter(|_| queues.bytes + bytes <= UNREAD_BYTES_MAX);
-            if room.is_none() {
-                drop(queues);
-                return self.push(number, stream_full("the buffer for unread answers in streams"));
-            }
+        if is_read
+            && (queues.bytes + bytes > UNREAD_BYTES_MAX || self.budgets.check_unread(queues.bytes).is_err())
+        {
+            drop(queues);
+            return self.push(number, stream_full("the buffer for unread answers in streams"));
         }
+
+        let _claim = self.budgets.count_answer(Receiver::Client, bytes);
         let answer = NumberedAnswer { number, kind: Some(kind) };
-        queues.add(Unread { answer, bytes, _room: room });
+        queues.add(Unread { answer, bytes, _claim });
         // The waker stays, so that an answer does not wait for the pass of another thread.
         let writer = queues.writer.clone();
         drop(queues);
@@ -106,6 +104,11 @@ impl Answers {
             let end = queues.end.take().or(Some(status));
             *queues = Queues { end, writer: queues.writer.take(), ..Queues::default() };
         });
+    }
+
+    /// Whether the node may read further requests.
+    pub(super) fn has_room(&self) -> bool {
+        self.queues.locked().has_room()
     }
 
     /// Waits until the node may read further requests. For one task only. Cancel-safe.

@@ -17,17 +17,22 @@ use quorate_base::types::{ClusterId, Key};
 use quorate_client::watch;
 use quorate_client::watch::{Source, WatchBatch, WatchOptions};
 
+use crate::memory::answer_sizes;
+use crate::memory::budgets::{Budgets, Receiver};
 use crate::ports::endpoint::{CallContext, Endpoint};
 
 /// Time limit of a request, in addition to the time that it waits on purpose.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
-/// Bytes of keys and values after which a message ends. Clients accept 4 MiB by default, and a value has up to 1 MiB.
+/// Bytes of keys and values after which a message ends with its last write. The node keeps two messages for a slow reader.
+const MESSAGE_BYTES_ENOUGH: usize = 32 * 1024;
+/// The same within a write. Clients accept 4 MiB by default, and a value has up to 1 MiB.
 const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 
 /// The caller of a watch.
 #[derive(Clone)]
 pub(super) struct Watcher {
     pub(super) endpoint: Arc<Endpoint>,
+    pub(super) budgets: Arc<Budgets>,
     pub(super) caller: CallContext,
     pub(super) cluster: Option<ClusterId>,
     pub(super) keyspace: Option<KeyspaceName>,
@@ -35,10 +40,35 @@ pub(super) struct Watcher {
 
 impl Source for Watcher {
     fn ask(&self, request: KeyRequest, resume: Option<Key>) -> BoxFuture<'static, Result<KeyResponse>> {
-        let Watcher { endpoint, caller, cluster, keyspace } = self.clone();
+        let Watcher { endpoint, budgets, caller, cluster, keyspace } = self.clone();
         let caller = CallContext { deadline: Some(request.wait() + ANSWER_MAX), trace: None, ..caller };
         let request = TypedRequest::from(request).within(KeyspacePosition { keyspace, resume });
-        async move { endpoint.ask(caller, request, cluster).await }.boxed()
+        async move {
+            let mut page = endpoint.ask(caller, request, cluster).await?;
+            count_until_sent(&budgets, &mut page);
+            Ok(page)
+        }
+        .boxed()
+    }
+
+    fn lacks_memory(&self) -> bool {
+        self.budgets.is_full()
+    }
+}
+
+/// A watch keeps a page until its reader has taken the last change.
+fn count_until_sent(budgets: &Budgets, page: &mut KeyResponse) {
+    let bytes = answer_sizes::bytes(page);
+    let last_key = if let KeyResponse::WatchShard(page) = page {
+        page.versions.last_mut().map(|version| &mut version.key)
+    } else if let KeyResponse::Scan(page) = page {
+        page.items.last_mut().map(|item| &mut item.key)
+    } else {
+        None
+    };
+
+    if let Some(key) = last_key {
+        budgets.count_while_kept(Receiver::Client, bytes, key);
     }
 }
 
@@ -65,8 +95,10 @@ pub(super) fn messages(
 fn divided(WatchBatch { changes, resolved }: WatchBatch) -> Vec<WatchResponse> {
     let mut messages = vec![WatchResponse::default()];
     let mut bytes = 0;
+    let mut last_version = None;
     for change in changes {
-        if bytes > MESSAGE_BYTES_MAX {
+        let is_new_write = last_version.replace(change.version) != Some(change.version);
+        if bytes > MESSAGE_BYTES_MAX || (bytes > MESSAGE_BYTES_ENOUGH && is_new_write) {
             messages.push(WatchResponse::default());
             bytes = 0;
         }

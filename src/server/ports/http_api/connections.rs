@@ -17,16 +17,15 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected as _;
 use tracing::debug;
 
-use quorate_api::wire::connector::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
-
 use crate::ports::accept::Accepted;
 use crate::ports::monitoring::accept::IDLE_MAX;
-use crate::ports::{CALLS_PER_CLIENT_MAX, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
+use crate::ports::{CALLS_PER_CLIENT_MAX, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, WINDOWS_PER_CONNECTION};
 
 /// Accepts connections until `closing` is cancelled. Returns when their requests have ended.
 pub(super) async fn serve_all(
     mut incoming: BoxStream<'static, io::Result<Accepted>>,
     routes: Router,
+    window_bytes: u32,
     closing: CancellationToken,
 ) {
     let mut connections = JoinSet::new();
@@ -38,7 +37,7 @@ pub(super) async fn serve_all(
             Some(accepted) = incoming.next() => match accepted {
                 Ok(accepted) => {
                     let routes = routes.clone().layer(Extension(accepted.connect_info()));
-                    connections.spawn(serve_one(accepted, routes, closing.clone()));
+                    connections.spawn(serve_one(accepted, routes, window_bytes, closing.clone()));
                 }
                 Err(error) => debug!(%error, "a connection was not accepted"),
             },
@@ -49,11 +48,11 @@ pub(super) async fn serve_all(
     while connections.join_next().await.is_some() {}
 }
 
-async fn serve_one<S>(socket: S, routes: Router, closing: CancellationToken)
+async fn serve_one<S>(socket: S, routes: Router, window_bytes: u32, closing: CancellationToken)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let server = server();
+    let server = server(window_bytes);
     let mut connection =
         pin!(server.serve_connection(TokioIo::new(socket), TowerToHyperService::new(routes)));
     let served = tokio::select! {
@@ -70,7 +69,7 @@ where
 }
 
 /// HTTP/2 has the same limits as on the port for gRPC.
-fn server() -> Builder<TokioExecutor> {
+fn server(window_bytes: u32) -> Builder<TokioExecutor> {
     let mut server = Builder::new(TokioExecutor::new());
     // The time for the header of a request begins at the end of the last response.
     server.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_MAX);
@@ -79,8 +78,8 @@ fn server() -> Builder<TokioExecutor> {
         .timer(TokioTimer::new())
         .max_concurrent_streams(CALLS_PER_CLIENT_MAX)
         .max_pending_accept_reset_streams(CALLS_PER_CLIENT_MAX as usize)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(window_bytes)
+        .initial_connection_window_size(WINDOWS_PER_CONNECTION * window_bytes)
         .keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT);
     server
@@ -98,7 +97,9 @@ mod tests {
         let (mut client, socket) = duplex(4096);
         client.write_all(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
         let began = Instant::now();
-        timeout(IDLE_MAX * 2, serve_one(socket, Router::new(), CancellationToken::new())).await.unwrap();
+        timeout(IDLE_MAX * 2, serve_one(socket, Router::new(), 1 << 20, CancellationToken::new()))
+            .await
+            .unwrap();
         assert!(began.elapsed().as_secs() >= 75, "{:?}", began.elapsed());
     }
 }

@@ -27,13 +27,13 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
 use tokio::net::TcpListener;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::Service;
 use quorate_base::telemetry::metrics::Port;
 
+use crate::memory::budget::Claim;
 use crate::ports::accept::{Limit, Peer, Sockets, incoming};
 use crate::ports::endpoint::Guard;
 use crate::ports::grpc::kv::KvService;
@@ -42,7 +42,7 @@ use crate::ports::http_api::refusal::Refusal;
 use crate::ports::http_api::routes::{Call, Route};
 use crate::ports::monitoring::admit;
 use crate::ports::monitoring::rebinding::{AllowedHosts, WRONG_HOST};
-use crate::ports::request_budget::{ARRIVAL_MAX, RequestBudget, check_limit};
+use crate::ports::request_budget::{ARRIVAL_MAX, RequestBudget};
 use crate::ports::{GrpcServer, Stop, failed, serve_until};
 
 /// How long a refusal waits for the rest of the request. A client that is still sending can lose an earlier answer.
@@ -77,9 +77,9 @@ impl GrpcServer {
         };
         let routes = browse::routes().fallback(respond).with_state(Arc::new(api));
         let limit = Limit::of_clients(Port::Api, self.client_connections_max, self.client_ports);
-        let sockets = Sockets::with_limit(limit);
+        let sockets = Sockets::with_limit(limit, Arc::clone(&self.budgets.readers));
         let accepted = incoming(listener, sockets.clone(), self.tls.clone()).boxed();
-        let serving = connections::serve_all(accepted, routes, stop.token.clone());
+        let serving = connections::serve_all(accepted, routes, self.client_window(), stop.token.clone());
         serve_until(serving.map(Ok::<(), Infallible>), sockets, stop).await
     }
 }
@@ -88,6 +88,8 @@ async fn respond(State(api): State<Arc<Api>>, request: Request) -> Response {
     let (head, mut body) = request.into_parts();
     let request = Request::from_parts(head, Body::empty());
     let waits_for_permission = request.headers().contains_key(EXPECT);
+    let destination =
+        request.extensions().get().map(|peer| api.budget.destination(peer, request.uri().path()));
     let answer = api.answer(request, &mut body).await;
     if answer.is_err() && !waits_for_permission {
         let rest = body.into_data_stream().all(|part| std::future::ready(part.is_ok()));
@@ -99,7 +101,10 @@ async fn respond(State(api): State<Arc<Api>>, request: Request) -> Response {
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     // Without TLS, a browser may not say that a page has sent a request. That page must not show a value as an image.
     response.headers_mut().insert("cross-origin-resource-policy", HeaderValue::from_static("same-origin"));
-    response
+    match destination {
+        Some(destination) => response.map(|body| Body::new(destination.count(body, None))),
+        None => response,
+    }
 }
 
 impl Api {
@@ -110,7 +115,7 @@ impl Api {
             peer.ok_or_else(|| Error::Internal("the connection of the request is not known".to_owned()))?;
         let route = Route::of(request.method(), request.uri().path())?;
         let caller = admit(&*self.node, &peer.caller, &request)?;
-        check_limit(&request)?;
+        self.budget.check_connection(&request)?;
         let _open = self.budget.open_call()?;
         let (head, _) = request.into_parts();
         let query = Query::parse(head.uri.query().unwrap_or_default())?;
@@ -142,7 +147,7 @@ impl Api {
         headers: &HeaderMap,
         body: &mut Body,
         bytes_max: usize,
-    ) -> Result<(Bytes, OwnedSemaphorePermit), Refusal> {
+    ) -> Result<(Bytes, Claim), Refusal> {
         let too_large = || match bytes_max {
             0 => Error::invalid("body", "this request takes none; use parameters in the URL").into(),
             _ => Refusal::new(
@@ -172,7 +177,7 @@ impl Api {
                     *body = Body::from_stream(parts);
                     return Err(too_large());
                 }
-                held.merge(self.budget.take(part.len())?);
+                held.merge(self.budget.take_part(part.len(), whole.len() + part.len())?);
                 whole.extend_from_slice(&part);
             }
             Ok((whole.into(), held))

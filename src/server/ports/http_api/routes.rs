@@ -25,6 +25,8 @@ use quorate_base::types::key::VALUE_BYTES_MAX;
 use quorate_base::types::keyspace::outside_etcd;
 use quorate_base::types::{Key, KeyRange, RequestId};
 
+use crate::memory::budget::Claim;
+use crate::memory::budgets::Receiver;
 use crate::ports::grpc::kv::{KvService, PAGE_KEYS_MAX};
 use crate::ports::http_api::query::{Query, decoded, number_in};
 use crate::ports::http_api::refusal::{Refusal, json_response};
@@ -35,6 +37,8 @@ use crate::ports::request_budget::BYTES_MIN;
 const TIMEOUT_MS_MAX: u64 = 3_600_000;
 /// A scan returns no further key after so many bytes of keys and values.
 const SCAN_BYTES_MAX: u64 = 1024 * 1024;
+/// The memory of a JSON object for a key, besides the key and its value.
+const OBJECT_BYTES: usize = 512;
 /// How long a watch waits with its status for an error, such as a missing right.
 const FIRST_MESSAGE_MAX: Duration = Duration::from_secs(10);
 /// Also says where the paths of the monitoring port are, because people confuse the two ports.
@@ -247,25 +251,27 @@ impl<'a> Call<'a> {
         let cursor = if self.query.flag("fresh")? { cursor.map(Cursor::into_fresh) } else { cursor };
         let (mut next, mut items) = (Some(cursor.unwrap_or_default()), Vec::new());
         let (mut limit, mut limit_bytes) = (scan.limit, SCAN_BYTES_MAX);
+        let (budgets, mut claims) = (self.kv.budgets(), Vec::new());
         while let Some(cursor) = next.take_if(|_| limit > 0 && limit_bytes > 0) {
             let request = cursor.request(&parts, v1::ScanRequest { limit, limit_bytes, ..scan.clone() });
-            let mut pages: Vec<_> =
-                self.kv.scan(self.request(request)?).await?.into_inner().try_collect().await?;
-            for v1::KeyValue { key, value, version, ttl_s } in
-                pages.iter_mut().flat_map(|page| page.items.drain(..))
-            {
-                (limit, limit_bytes) =
-                    (limit.saturating_sub(1), limit_bytes.saturating_sub((key.len() + value.len()) as u64));
-                let mut object = change_object(&decode_version(v1::KeyVersion {
-                    key,
-                    value: Some(value),
-                    version,
-                    ttl_s,
-                }));
-                object.retain(|name, _| !(scan.keys_only && name == "value"));
-                items.push(object);
+            let mut pages = self.kv.scan_pages(self.request(request)?).await?;
+            let mut last = v1::ScanResponse::default();
+            while let Some(mut page) = pages.try_next().await? {
+                let bytes: usize = page.items.iter().map(|item| item.key.len() + item.value.len()).sum();
+                claims.push(budgets.count_answer(Receiver::Client, bytes + page.items.len() * OBJECT_BYTES));
+                limit = limit.saturating_sub(page.items.len() as u64);
+                limit_bytes = limit_bytes.saturating_sub(bytes as u64);
+                items.extend(page.items.drain(..).map(|item| item_object(item, scan.keys_only)));
+                last = page;
+
+                // Scans that wait for their next pages could keep all memory from each other.
+                let held_bytes: usize = claims.iter().map(Claim::bytes).sum();
+                if held_bytes > budgets.sizes.small_answer && !budgets.is_ample(Receiver::Client) {
+                    limit = 0;
+                    break;
+                }
             }
-            next = cursor.after(&parts, pages.pop().unwrap_or_default());
+            next = cursor.after(&parts, last);
         }
         Ok(json_response(json!({ "items": items, "next": next.map(|next| next.encode()) })))
     }
@@ -302,7 +308,7 @@ impl<'a> Call<'a> {
             cluster_id: self.cluster_id.clone(),
         };
         let end = sleep(self.timeout_ms.map_or(Duration::MAX, Duration::from_millis));
-        let mut messages = self.kv.watch(self.request(watch)?).await?.into_inner().take_until(end).boxed();
+        let mut messages = self.kv.watch_messages(self.request(watch)?)?.take_until(end).boxed();
         let first = match timeout(FIRST_MESSAGE_MAX, messages.next()).await {
             Ok(Some(first)) => Some(first?),
             // An empty answer would look like a time without changes.
@@ -317,6 +323,13 @@ impl<'a> Call<'a> {
         let headers = [("content-type", "application/x-ndjson"), ("x-accel-buffering", "no")];
         Ok((headers, Body::from_stream(lines.map(Ok::<_, Infallible>))).into_response())
     }
+}
+
+fn item_object(v1::KeyValue { key, value, version, ttl_s }: v1::KeyValue, keys_only: bool) -> Json {
+    let mut object =
+        change_object(&decode_version(v1::KeyVersion { key, value: Some(value), version, ttl_s }));
+    object.retain(|name, _| !(keys_only && name == "value"));
+    object.into()
 }
 
 fn entity_tag(version: u64) -> HeaderValue {

@@ -172,6 +172,7 @@ impl Options {
 
     fn check_sizes(&self) -> Result<(), OptionError> {
         let minimums = [
+            ("memory_bytes", self.memory_bytes, Bytes::mebi(1)),
             ("cache_bytes", self.cache_bytes, Bytes::mebi(1)),
             // The largest log entry is a request of 4 MiB with its header.
             ("log_segment_bytes", Some(self.log_segment_bytes), Bytes::mebi(8)),

@@ -217,6 +217,10 @@ options! {
         /// Maximum number of client connections; further ones are refused
         client_connections_max: usize = CLIENT_CONNECTIONS_MAX, "COUNT";
 
+        /// Memory into which the node fits its caches and its budgets for requests and answers. For a limit that the node cannot
+        /// see, or a machine that it shares. A lower limit of its container still applies [default: that limit, if any]
+        memory_bytes: Option<Bytes> = None, "SIZE";
+
         /// Cache of the storage engine. sled uses about 2.6 times as much memory, and twice that during a rewrite. Raise it
         /// if frequently used data does not fit [default: 1/16 of the memory limit; without a limit, 1/32 of the
         /// machine's memory, from 64MiB to 1GiB]

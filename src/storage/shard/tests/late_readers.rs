@@ -21,8 +21,14 @@ use crate::shard::{ChangeLimits, NeededHistory};
 /// A layer has some 600 puts, and their values soon reach the engine below.
 const BUFFER: buffer::Options = buffer::Options { bytes: 1024 * 1024, merged_bytes: 0, kept_files: 1_000 };
 const PAGE: PageLimits = PageLimits { versions: 1_000, bytes: 1024 * 1024 };
-const LIMITS: ChangeLimits =
-    ChangeLimits { list_bytes: 0, page: PAGE, step: PAGE, run_bytes: 256 * 1024, catch_up_bytes: usize::MAX };
+const LIMITS: ChangeLimits = ChangeLimits {
+    list_bytes: 0,
+    page: PAGE,
+    step: PAGE,
+    run_bytes: 256 * 1024,
+    catch_up_bytes: usize::MAX,
+    steps_max: 1,
+};
 
 /// One shard with numbered keys, and its changes since they were created.
 struct Busy {
@@ -45,13 +51,17 @@ fn open_buffer(disk: &Arc<CountedDisk>, directory: &tempfile::TempDir) -> Arc<dy
     Arc::new(BufferedEngine::open(disk.clone(), disk.clone(), directory.path(), &BUFFER).unwrap())
 }
 
-fn open_machine(engine: &Arc<dyn Engine>) -> ShardMachine {
-    open_in(engine, &Slots::open_with(engine.clone(), LIMITS).unwrap(), REPLICA)
+fn open_machine(engine: &Arc<dyn Engine>, limits: ChangeLimits) -> ShardMachine {
+    open_in(engine, &Slots::open_with(engine.clone(), limits).unwrap(), REPLICA)
 }
 
 impl Busy {
     /// The changes are spread evenly over the keys.
     fn new(keys: usize, changes: usize) -> Busy {
+        Busy::within(LIMITS, keys, changes)
+    }
+
+    fn within(limits: ChangeLimits, keys: usize, changes: usize) -> Busy {
         let disk = Arc::default();
         let directory = tempfile::tempdir().unwrap();
         let engine = open_buffer(&disk, &directory);
@@ -60,7 +70,7 @@ impl Busy {
             ..(*seeded(engine.clone()).reader().row()).clone()
         };
         engine.write(Batch { changes: vec![(layout::row(REPLICA), Some(row.encode()))] }).unwrap();
-        let machine = open_machine(&engine);
+        let machine = open_machine(&engine, limits);
         let mut busy = Busy {
             machine,
             leader: Leader::new(),
@@ -103,7 +113,7 @@ impl Busy {
         self.machine.reader().engine().flush().unwrap();
         // As in a crash, nothing removes the scratch files.
         std::mem::forget(self.machine);
-        Busy { machine: open_machine(&open_buffer(&self.disk, &self.directory)), ..self }
+        Busy { machine: open_machine(&open_buffer(&self.disk, &self.directory), LIMITS), ..self }
     }
 
     fn reads_of(&self, read: impl FnOnce(&Busy)) -> Reads {
@@ -315,4 +325,27 @@ fn puts_between_the_reads_of_a_group_lose_and_repeat_no_version() {
     let scan = scan_at(KeyRange::ALL, busy.after, 100, false);
     let expected = reader.scan(&scan).unwrap();
     assert_eq!(reader.scan_with(&puts_between(busy), &scan, usize::MAX).unwrap(), expected);
+}
+
+#[test]
+fn a_catch_up_keeps_its_versions_in_files_while_the_memory_of_the_node_is_full() {
+    let busy =
+        Busy::within(ChangeLimits { run_bytes: usize::MAX, catch_up_bytes: 1, ..LIMITS }, 3_000, 3_000);
+    let used_bytes = || busy.machine.reader().catch_up_budget().used_bytes;
+    busy.watch_with(&mut CatchUps::default(), busy.after, || {
+        assert!(used_bytes() <= 32 * 1024, "{}", used_bytes())
+    });
+}
+
+#[test]
+fn a_watch_with_few_changes_finds_them_among_many_others_without_a_catch_up() {
+    let busy = Busy::within(ChangeLimits { list_bytes: usize::MAX, ..LIMITS }, 1_000, 6_000);
+    let reader = busy.machine.reader();
+    let key = KeyRange::of_key(b"000007");
+    assert_eq!(reader.next_versions(&key, busy.after, 1 << 20).unwrap(), None);
+
+    let found = reader.few_next_versions(&key, busy.after, 1 << 20).unwrap().unwrap();
+    let expected: Vec<_> = busy.changes.iter().filter(|change| key.contains(&change.key)).cloned().collect();
+    assert_eq!((found.versions, found.up_to), (expected, busy.leader.last));
+    assert_eq!(reader.few_next_versions(&KeyRange::ALL, busy.after, 1 << 20).unwrap(), None);
 }

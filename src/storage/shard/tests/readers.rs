@@ -26,7 +26,7 @@ fn get_all(reader: &ShardReader) -> Option<Vec<u64>> {
 
 fn read_together(reader: &ShardReader) -> Option<Vec<u64>> {
     let keys: Vec<Key> = (0..KEYS).map(key).collect();
-    let found = reader.get_many(&keys, None).unwrap();
+    let found = reader.get_many(&keys, None, usize::MAX).unwrap();
     assert!(found.as_of >= found.value.iter().flatten().map(|found| found.version).max()?);
     let found = found.value.into_iter().flatten();
     Some(found.map(|found| counter_of(&found.value)).collect())

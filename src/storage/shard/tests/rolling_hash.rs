@@ -218,7 +218,7 @@ fn a_quarantined_replica_rejects_reads_after_a_restart_too() {
     machine.snapshot().unwrap().next().unwrap_err();
     let rejected = |reader: &ShardReader| {
         let get = reader.get(&key(3), None).map(drop);
-        let many = reader.get_many(&[key(3)], None).map(drop);
+        let many = reader.get_many(&[key(3)], None, usize::MAX).map(drop);
         let scan = scan_at_last_timestamp(reader).map(drop);
         assert!(matches!(get, Err(ReadError::Quarantined)), "{get:?}");
         assert!(matches!(many, Err(ReadError::Quarantined)), "{many:?}");

@@ -188,7 +188,7 @@ async fn end_of_round(
     range: &KeyRange,
     context: &Context,
 ) -> Result<Option<Timestamp>, Failure> {
-    let (kv, admin) = (context.kv()?, context.admin()?);
+    let (kv, admin) = (context.kv()?.outlasting_overload(), context.admin()?);
     let is_latest = args.at.map_or(!args.follower && !args.resume, |at| at == Moment::Now);
     if !is_latest || !reading::is_standby(&kv, &admin, range).await {
         return Ok(None);
@@ -214,7 +214,7 @@ async fn copy(
         return target.flush(context);
     }
     let parts = if args.without_etcd { outside_etcd(&range) } else { vec![range] };
-    let kv = context.kv()?.for_one_cluster();
+    let kv = context.kv()?.outlasting_overload().for_one_cluster();
     let snapshots = Snapshots::new(kv.clone(), context.admin()?);
     let mut pages = stream::iter(parts).flat_map(|part| {
         let read = if args.follower { ReadKind::Follower } else { ReadKind::Linearizable };

@@ -10,6 +10,7 @@ mod node_ports;
 mod disks;
 mod speed;
 mod traffic;
+mod memory;
 mod processors;
 mod upkeep;
 mod report;
@@ -70,6 +71,7 @@ fn findings(seen: &Observations) -> Vec<Finding> {
         disks::findings,
         speed::findings,
         traffic::findings,
+        memory::findings,
         processors::findings,
         upkeep::findings,
     ];

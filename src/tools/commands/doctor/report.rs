@@ -4,6 +4,7 @@ use serde_json::{Value as Json, json};
 
 use quorate_api::error::Error;
 use quorate_base::types::NodeId;
+use quorate_base::types::inspection::MemoryBudget;
 
 use crate::commands::admin::cluster::groups::named;
 use crate::commands::common::render::counted;
@@ -37,7 +38,14 @@ pub(super) fn json(findings: &[Finding], seen: &Observations) -> Json {
             "next_step": finding.next_step,
         })
     });
-    json!({ "findings": findings.collect::<Json>(), "not_seen": unseen(seen) })
+    let budgets = seen.inspections().into_iter().flat_map(|(id, inspection)| {
+        inspection.budgets.iter().map(move |budget| {
+            let MemoryBudget { name, limit_bytes, used_bytes, waited, refused, .. } = budget;
+            json!({ "node": node(&id), "name": name, "limit_bytes": limit_bytes, "used_bytes": used_bytes,
+                "waited": waited, "refused": refused })
+        })
+    });
+    json!({ "findings": findings.collect::<Json>(), "not_seen": unseen(seen), "budgets": budgets.collect::<Json>() })
 }
 
 fn unseen(seen: &Observations) -> Vec<String> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_api::error::Error;
 use quorate_api::wire::request::{GroupStatus, NodeStatus};
-use quorate_base::types::inspection::{DiskParts, Inspection, SlowedCaller};
+use quorate_base::types::inspection::{DiskParts, Inspection, MemoryBudget, SlowedCaller};
 use quorate_base::types::node::{Duty, Member};
 use quorate_base::types::overview::{Explained, Finding, NodeOverview, ShardOverview};
 use quorate_base::types::report::{Load, NodeReport, ShardReport};
@@ -334,6 +334,11 @@ fn each_further_cause_has_its_summary() {
             (caller.name, caller.refused) = ("address 10.0.0.7".to_owned(), 100 * number);
             round.on(1).slowed_callers = vec![caller];
         }),
+        summary(|round, number| {
+            let mut budget = MemoryBudget::new("large_answers", 32 * MIB, 33 * MIB);
+            budget.waited = 10 * number;
+            round.on(1).budgets = vec![budget];
+        }),
         summary(|round, _| round.on(3).certificate_left_s = Some(9 * 86_400)),
         summary(|round, _| {
             round.placed().overview.shards[0].report.as_mut().unwrap().size.bytes = 3_000 * MIB;
@@ -354,6 +359,7 @@ fn each_further_cause_has_its_summary() {
         "1. Reads on n3 wait for its disk.",
         "1. The processors of n3 are at their limit.",
         "1. Requests of address 10.0.0.7 are refused, because it sends too many at once.",
+        "1. A budget of memory on n1 was full, so requests have waited or were refused.",
         "1. The certificate of n3 or its CA expires in 9 days.",
         "1. Another storage engine suits this much data better.",
     ];

@@ -572,6 +572,20 @@ class SlowedCaller(_message.Message):
     refused: int
     def __init__(self, name: _Optional[str] = ..., limited: _Optional[int] = ..., refused: _Optional[int] = ...) -> None: ...
 
+class MemoryBudget(_message.Message):
+    __slots__ = ("name", "limit_bytes", "used_bytes", "waited", "refused")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_BYTES_FIELD_NUMBER: _ClassVar[int]
+    USED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    WAITED_FIELD_NUMBER: _ClassVar[int]
+    REFUSED_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    limit_bytes: int
+    used_bytes: int
+    waited: int
+    refused: int
+    def __init__(self, name: _Optional[str] = ..., limit_bytes: _Optional[int] = ..., used_bytes: _Optional[int] = ..., waited: _Optional[int] = ..., refused: _Optional[int] = ...) -> None: ...
+
 class ExpiringToken(_message.Message):
     __slots__ = ("user", "left_s")
     USER_FIELD_NUMBER: _ClassVar[int]
@@ -581,7 +595,7 @@ class ExpiringToken(_message.Message):
     def __init__(self, user: _Optional[str] = ..., left_s: _Optional[int] = ...) -> None: ...
 
 class InspectResponse(_message.Message):
-    __slots__ = ("report", "disk", "refuses_puts", "history_held_ms", "read_time_us", "clock_ahead_ms", "certificate_left_s", "backup_age_ms", "standby_behind_ms", "groups_lacking_replicas", "conditional_writes", "failed_conditions", "disk_reads", "processor_periods", "throttled_periods", "shards", "failed_condition_keys", "slowed_callers", "sync_under_way_ms", "space_returns_in_ms", "expiring_tokens", "times_deposed")
+    __slots__ = ("report", "disk", "refuses_puts", "history_held_ms", "read_time_us", "clock_ahead_ms", "certificate_left_s", "backup_age_ms", "standby_behind_ms", "groups_lacking_replicas", "conditional_writes", "failed_conditions", "disk_reads", "processor_periods", "throttled_periods", "shards", "failed_condition_keys", "slowed_callers", "sync_under_way_ms", "space_returns_in_ms", "expiring_tokens", "times_deposed", "budgets", "closed_readers")
     REPORT_FIELD_NUMBER: _ClassVar[int]
     DISK_FIELD_NUMBER: _ClassVar[int]
     REFUSES_PUTS_FIELD_NUMBER: _ClassVar[int]
@@ -604,6 +618,8 @@ class InspectResponse(_message.Message):
     SPACE_RETURNS_IN_MS_FIELD_NUMBER: _ClassVar[int]
     EXPIRING_TOKENS_FIELD_NUMBER: _ClassVar[int]
     TIMES_DEPOSED_FIELD_NUMBER: _ClassVar[int]
+    BUDGETS_FIELD_NUMBER: _ClassVar[int]
+    CLOSED_READERS_FIELD_NUMBER: _ClassVar[int]
     report: NodeReport
     disk: DiskParts
     refuses_puts: bool
@@ -626,7 +642,9 @@ class InspectResponse(_message.Message):
     space_returns_in_ms: int
     expiring_tokens: _containers.RepeatedCompositeFieldContainer[ExpiringToken]
     times_deposed: int
-    def __init__(self, report: _Optional[_Union[NodeReport, _Mapping]] = ..., disk: _Optional[_Union[DiskParts, _Mapping]] = ..., refuses_puts: bool = ..., history_held_ms: _Optional[int] = ..., read_time_us: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., certificate_left_s: _Optional[int] = ..., backup_age_ms: _Optional[int] = ..., standby_behind_ms: _Optional[int] = ..., groups_lacking_replicas: _Optional[int] = ..., conditional_writes: _Optional[int] = ..., failed_conditions: _Optional[int] = ..., disk_reads: _Optional[int] = ..., processor_periods: _Optional[int] = ..., throttled_periods: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[KeySample, _Mapping]]] = ..., failed_condition_keys: _Optional[_Union[KeySample, _Mapping]] = ..., slowed_callers: _Optional[_Iterable[_Union[SlowedCaller, _Mapping]]] = ..., sync_under_way_ms: _Optional[int] = ..., space_returns_in_ms: _Optional[int] = ..., expiring_tokens: _Optional[_Iterable[_Union[ExpiringToken, _Mapping]]] = ..., times_deposed: _Optional[int] = ...) -> None: ...
+    budgets: _containers.RepeatedCompositeFieldContainer[MemoryBudget]
+    closed_readers: int
+    def __init__(self, report: _Optional[_Union[NodeReport, _Mapping]] = ..., disk: _Optional[_Union[DiskParts, _Mapping]] = ..., refuses_puts: bool = ..., history_held_ms: _Optional[int] = ..., read_time_us: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., certificate_left_s: _Optional[int] = ..., backup_age_ms: _Optional[int] = ..., standby_behind_ms: _Optional[int] = ..., groups_lacking_replicas: _Optional[int] = ..., conditional_writes: _Optional[int] = ..., failed_conditions: _Optional[int] = ..., disk_reads: _Optional[int] = ..., processor_periods: _Optional[int] = ..., throttled_periods: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[KeySample, _Mapping]]] = ..., failed_condition_keys: _Optional[_Union[KeySample, _Mapping]] = ..., slowed_callers: _Optional[_Iterable[_Union[SlowedCaller, _Mapping]]] = ..., sync_under_way_ms: _Optional[int] = ..., space_returns_in_ms: _Optional[int] = ..., expiring_tokens: _Optional[_Iterable[_Union[ExpiringToken, _Mapping]]] = ..., times_deposed: _Optional[int] = ..., budgets: _Optional[_Iterable[_Union[MemoryBudget, _Mapping]]] = ..., closed_readers: _Optional[int] = ...) -> None: ...
 
 class DefragRequest(_message.Message):
     __slots__ = ("cluster_id", "node", "force", "ticket")

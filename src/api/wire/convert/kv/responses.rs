@@ -24,13 +24,7 @@ pub fn encode_get_response((found, answered): (Option<StoredValue>, Answered)) -
 pub fn encode_batch_get_response(
     (found, answered): (Vec<Option<StoredValue>>, Vec<Answered>),
 ) -> Result<v1::BatchGetResponse> {
-    let bytes: usize = found.iter().flatten().map(|versioned| versioned.value.len()).sum();
-    if bytes > BATCH_ANSWER_BYTES_MAX {
-        let reason = format!(
-            "{bytes} bytes of values exceed the limit of {BATCH_ANSWER_BYTES_MAX}; request fewer keys"
-        );
-        return Err(Error::invalid("keys", reason));
-    }
+    check_batch_answer(found.iter().flatten().map(|versioned| versioned.value.len()).sum())?;
 
     // Each shard reports its own time. The remaining times to live count from the latest one.
     let now = answered.iter().map(|answered| answered.timestamp).max().unwrap_or_default();
@@ -38,6 +32,17 @@ pub fn encode_batch_get_response(
         found.into_iter().map(|found| v1::BatchGetItem { found: found.map(|it| encode_versioned(it, now)) });
     let answered = answered.into_iter().map(|answered| encode_answered(answered, None));
     Ok(v1::BatchGetResponse { items: items.collect(), answered: answered.collect() })
+}
+
+/// Fails if one answer to a batch read cannot have so many bytes of values.
+pub fn check_batch_answer(bytes: usize) -> Result<()> {
+    if bytes <= BATCH_ANSWER_BYTES_MAX {
+        return Ok(());
+    }
+
+    let reason =
+        format!("{bytes} bytes of values exceed the limit of {BATCH_ANSWER_BYTES_MAX}; request fewer keys");
+    Err(Error::invalid("keys", reason))
 }
 
 pub fn encode_scan_page(page: Page) -> v1::ScanResponse {

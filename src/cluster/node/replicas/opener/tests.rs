@@ -66,6 +66,7 @@ pub(in crate::node) fn opener(directory: &std::path::Path, engine: &Arc<dyn Engi
         snapshot_throttle: Arc::default(),
         apply_threads: Arc::default(),
         disk_reads: Default::default(),
+        catch_up_turns: Arc::new(Semaphore::new(1)),
         questions,
         raft: raft::Options::default(),
         consensus: Handle::current(),

@@ -1,9 +1,12 @@
 //! The gRPC service `KV` of the etcd API.
 
+use futures::FutureExt as _;
+use prost::Message;
 use tonic::{Request, Response, Status, async_trait};
 
 use quorate_api::etcd::check;
-use quorate_api::etcd::rights::Need;
+use quorate_api::etcd::rights;
+use quorate_api::etcd::txn::{only_reads, returns_ranges};
 use quorate_api::wire::convert::etcd::{error_status, refusal_status};
 use quorate_api::wire::proto::etcd::kv_server::Kv;
 use quorate_api::wire::proto::etcd::request_op::Request as Operation;
@@ -14,24 +17,31 @@ use quorate_api::wire::proto::etcd::{
 };
 use quorate_api::wire::request::EtcdCommand;
 
+use crate::etcd::wait_for_memory;
+use crate::memory::budget::Claim;
+use crate::memory::budgets::Receiver;
+use crate::memory::room::{self, Fitted, Need};
 use crate::ports::endpoint::caller_of;
 use crate::ports::grpc::etcd::{EtcdService, refused};
+
+/// The room that a transaction or a deletion claims if it returns ranges. A longer answer counts when it exists.
+const RANGES_BYTES: usize = 4 * 1024 * 1024;
 
 #[async_trait]
 impl Kv for EtcdService {
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         let RangeRequest { key, range_end, .. } = request.get_ref();
-        self.check(&caller_of(&request), || [Need::read(key, range_end)])?;
+        self.check(&caller_of(&request), || [rights::Need::read(key, range_end)])?;
         let (_permit, until) = self.admit(&request, 1).await?;
 
-        let mut memory = self.answers.reservation();
-        let read = self.api.range_within(request.get_ref(), &mut memory, until).await;
-        let response = read.map_err(|error| error_status(&error))?.map_err(refusal_status)?;
+        let read = self.api.fitted_range(request.get_ref(), until).await;
+        let Fitted { answer, exemption } = read.map_err(|error| error_status(&error))?;
+        let response = answer.map_err(refusal_status)?;
         let header = self.api.header(response.header);
 
         let mut response = Response::new(RangeResponse { header, ..response });
-        if let Some(unsent) = memory.into_unsent() {
-            response.extensions_mut().insert(unsent);
+        if let Some(exemption) = exemption {
+            response.extensions_mut().insert(exemption);
         }
         Ok(response)
     }
@@ -52,6 +62,9 @@ impl Kv for EtcdService {
         if let Err(refusal) = check::delete_range(request.get_ref()) {
             return refused(refusal);
         }
+        let DeleteRangeRequest { range_end, prev_kv, .. } = request.get_ref();
+        let _room =
+            if *prev_kv && !range_end.is_empty() { Some(self.room_for_ranges().await?) } else { None };
         let response = self.command(&request, EtcdCommand::delete_range(request.get_ref().clone())).await?;
         let revision = response.header.map_or(0, |header| header.revision);
         self.api.log_deletion(&caller_of(&request), request.get_ref(), response.deleted, revision);
@@ -63,7 +76,7 @@ impl Kv for EtcdService {
         if let Err(refusal) = check::txn(request.get_ref()) {
             return refused(refusal);
         }
-        let response = self.command(&request, EtcdCommand::txn(request.get_ref().clone())).await?;
+        let response = self.fitted_txn(&request).await?;
         self.api.count_comparisons(request.get_ref(), response.succeeded);
         for (delete, deleted) in range_deletions(request.get_ref(), &response) {
             let revision = response.header.map_or(0, |header| header.revision);
@@ -83,6 +96,33 @@ impl Kv for EtcdService {
             self.closing.run_until_cancelled(self.api.remove_lists(compaction.revision)).await;
         }
         Ok(Response::new(CompactionResponse { header: self.api.header(response.header) }))
+    }
+}
+
+impl EtcdService {
+    /// Executes a transaction when the budget for answers has room for it.
+    async fn fitted_txn(&self, request: &Request<TxnRequest>) -> Result<TxnResponse, Status> {
+        let execute = || self.command(request, EtcdCommand::txn(request.get_ref().clone()));
+        if returns_ranges(request.get_ref()) {
+            let _room = self.room_for_ranges().await?;
+            return execute().await;
+        }
+        if !only_reads(request.get_ref()) {
+            return execute().await;
+        }
+
+        let need = Need { receiver: Receiver::Client, bytes_max: RANGES_BYTES, wait: wait_for_memory() };
+        let bytes_of = |answer: &Result<TxnResponse, Status>| answer.as_ref().map_or(0, Message::encoded_len);
+        let fitted = room::fit(self.api.budgets(), need, |_| execute().map(Ok).boxed(), bytes_of).await;
+        fitted.map_err(|error| error_status(&error))?.answer
+    }
+
+    /// A change cannot be repeated if its answer is too long, so it waits for room first.
+    async fn room_for_ranges(&self) -> Result<Claim, Status> {
+        let budgets = self.api.budgets();
+        let room =
+            budgets.wait_for_room(budgets.large_answers(Receiver::Client), RANGES_BYTES, wait_for_memory());
+        room.await.map_err(|error| error_status(&error))
     }
 }
 

@@ -43,7 +43,6 @@ use quorate_base::types::caller::Caller;
 use quorate_base::types::rights::KeyAccess;
 
 use crate::admission::fair_use::Admitted;
-use crate::etcd::answer_budget::AnswerBudget;
 use crate::etcd::{EtcdApi, EtcdApis};
 use crate::ports::accept::Limit;
 use crate::ports::endpoint::{caller_of, deadline_of};
@@ -51,7 +50,7 @@ use crate::ports::etcd_json::add_pages;
 use crate::ports::etcd_json::routes::add_json;
 use crate::ports::etcd_json::translation::JsonApi;
 use crate::ports::request_budget::RequestBudget;
-use crate::ports::{GrpcServer, HEALTH_NAMES, Stop, follow_readiness, serve, server};
+use crate::ports::{GrpcServer, HEALTH_NAMES, Stop, follow_readiness, server};
 
 pub(in crate::ports) use calls::Calls;
 
@@ -68,20 +67,19 @@ impl GrpcServer {
     pub async fn serve_etcd(&self, listener: TcpListener, apis: EtcdApis, stop: Stop) -> Result<()> {
         let services = Services {
             node: self.service.clone(),
-            budget: RequestBudget::of_clients(self.request_bytes),
-            public_budget: RequestBudget::of_health(),
-            answers: AnswerBudget::new(self.answer_bytes),
+            budget: RequestBudget::of_clients(&self.budgets),
+            public_budget: RequestBudget::of_health(&self.budgets),
             health: HealthReporter::new(),
             closing: stop.token.clone(),
         };
         let follow = follow_readiness(services.health.clone(), apis.ready()?);
         let forget = forget_health(services.health.clone(), stop.token.clone());
         let routes = services.by_host(apis);
-        let router = server(CALLS_MAX).accept_http1(true).add_routes(routes);
+        let router = server(CALLS_MAX, self.client_window()).accept_http1(true).add_routes(routes);
         let limit = Limit::of_clients(Port::Etcd, CONNECTIONS_MAX, self.client_ports);
         tokio::select! {
             biased;
-            served = serve(router, (listener, self.tls.clone()), stop, limit) => served,
+            served = self.serve(router, listener, stop, limit) => served,
             never = follow => match never {},
             never = forget => match never {},
         }
@@ -96,7 +94,6 @@ struct Services {
     budget: RequestBudget,
     /// For calls that need no credentials.
     public_budget: RequestBudget,
-    answers: AnswerBudget,
     /// For the health checks of gRPC.
     health: HealthReporter,
     closing: CancellationToken,
@@ -114,7 +111,7 @@ async fn forget_health(mut health: HealthReporter, closing: CancellationToken) -
 impl Services {
     /// The services and pages of one keyspace.
     fn of_keyspace(&self, api: EtcdApi) -> Routes {
-        let service = EtcdService { api, answers: self.answers.clone(), closing: self.closing.clone() };
+        let service = EtcdService { api, closing: self.closing.clone() };
         let (calls, budget) = (Calls::default(), &self.budget);
         let kv = KvServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let health = HealthServer::new(HealthService::from_health_reporter(self.health.clone()));
@@ -138,7 +135,6 @@ impl Services {
 #[derive(Clone)]
 pub(super) struct EtcdService {
     api: EtcdApi,
-    answers: AnswerBudget,
     /// Ends the watches when the node stops.
     closing: CancellationToken,
 }

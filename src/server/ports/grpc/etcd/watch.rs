@@ -23,6 +23,7 @@ use quorate_base::types::rights::KeyAccess;
 use crate::etcd::{StreamEnd, WatchStream};
 use crate::ports::endpoint::caller_of;
 use crate::ports::grpc::etcd::{EtcdService, in_open_stream};
+use crate::ports::message_streams::respond;
 
 /// Responses that wait for a slow client. The stream reads no further events meanwhile.
 const RESPONSES_WAITING_MAX: usize = 4;
@@ -44,7 +45,7 @@ impl Watch for EtcdService {
         let requests = request.into_inner().chain(stream::pending());
         let requests = requests.take_while(|request| ready(request.is_ok()));
         let requests = requests.filter_map(async |request| request.ok());
-        Ok(Response::new(self.watches(caller, requests, needs_leader)))
+        Ok(respond(self.watches(caller, requests, needs_leader)))
     }
 }
 
