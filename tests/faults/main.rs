@@ -15,6 +15,7 @@ mod network;
 
 mod bit_rot;
 mod containers;
+mod crowds;
 mod full_disk;
 mod old_releases;
 mod partitions;
