@@ -23,10 +23,10 @@ use crate::ports::endpoint::{CallContext, Endpoint};
 
 /// Time limit of a request, in addition to the time that it waits on purpose.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
-/// Bytes of keys and values after which a message ends with its last write. The node keeps two messages for a slow reader.
-const MESSAGE_BYTES_ENOUGH: usize = 32 * 1024;
-/// The same within a write. Clients accept 4 MiB by default, and a value has up to 1 MiB.
+/// Bytes of keys and values after which a message ends. Clients accept 4 MiB by default, and a value has up to 1 MiB.
 const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
+/// While the node has little memory, a message ends with the write that exceeds this. Such messages slow down a late watch by a seventh.
+const SHORT_MESSAGE_BYTES: usize = 32 * 1024;
 
 /// The caller of a watch.
 #[derive(Clone)]
@@ -77,6 +77,7 @@ pub(super) fn messages(
     watcher: Watcher,
     options: WatchOptions,
 ) -> BoxStream<'static, Result<WatchResponse, Status>> {
+    let budgets = Arc::clone(&watcher.budgets);
     let batches = stream::unfold(Some(watch::start(Arc::new(watcher), options)), |batches| async {
         let mut batches = batches?;
         match batches.next().await? {
@@ -84,21 +85,25 @@ pub(super) fn messages(
             Err(error) => Some((Err(error), None)),
         }
     });
-    let messages = batches.flat_map(|batch| match batch {
-        Ok(batch) => stream::iter(divided(batch).into_iter().map(Ok).collect::<Vec<_>>()),
+    let messages = batches.flat_map(move |batch| match batch {
+        Ok(batch) => {
+            let bytes_enough =
+                if budgets.is_ample(Receiver::Client) { MESSAGE_BYTES_MAX } else { SHORT_MESSAGE_BYTES };
+            stream::iter(divided(batch, bytes_enough).into_iter().map(Ok).collect::<Vec<_>>())
+        }
         Err(error) => stream::iter(vec![Err(Status::from(error))]),
     });
     messages.boxed()
 }
 
 /// The messages for a batch. Only the last one says that it is complete.
-fn divided(WatchBatch { changes, resolved }: WatchBatch) -> Vec<WatchResponse> {
+fn divided(WatchBatch { changes, resolved }: WatchBatch, bytes_enough: usize) -> Vec<WatchResponse> {
     let mut messages = vec![WatchResponse::default()];
     let mut bytes = 0;
     let mut last_version = None;
     for change in changes {
         let is_new_write = last_version.replace(change.version) != Some(change.version);
-        if bytes > MESSAGE_BYTES_MAX || (bytes > MESSAGE_BYTES_ENOUGH && is_new_write) {
+        if bytes > MESSAGE_BYTES_MAX || (bytes > bytes_enough && is_new_write) {
             messages.push(WatchResponse::default());
             bytes = 0;
         }
