@@ -115,19 +115,23 @@ async fn watched(cluster: &Cluster, name: &str, load: impl Future<Output = ()>) 
     );
 }
 
-async fn slowest_small_request(address: String, mut stopped: oneshot::Receiver<()>) -> Duration {
+async fn slowest_small_request(address: String, stopped: oneshot::Receiver<()>) -> Duration {
     let kv = Kv::new(cluster::client_of_one(&address));
     let mut slowest = Duration::ZERO;
-    for key in ["near/small", "far/small"].into_iter().cycle() {
-        let began = Instant::now();
-        kv.put(key.into(), "v".into(), Default::default()).await.expect("a small put has failed");
-        let written = Instant::now();
-        kv.get(key.into(), Default::default()).await.expect("a small get has failed");
-        slowest = slowest.max(written - began).max(written.elapsed());
-
-        if timeout(Duration::from_millis(50), &mut stopped).await.is_ok() {
-            break;
+    let requests = async {
+        for key in ["near/small", "far/small"].into_iter().cycle() {
+            let began = Instant::now();
+            kv.put(key.into(), "v".into(), Default::default()).await.expect("a small put has failed");
+            let written = Instant::now();
+            kv.get(key.into(), Default::default()).await.expect("a small get has failed");
+            slowest = slowest.max(written - began).max(written.elapsed());
+            sleep(Duration::from_millis(50)).await;
         }
+    };
+
+    tokio::select! {
+        () = requests => {}
+        _ = stopped => {}
     }
     slowest
 }

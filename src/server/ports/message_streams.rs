@@ -1,7 +1,7 @@
 //! Encodes the messages of a gRPC stream, each time into a new buffer.
 //!
 //! tonic keeps the buffer of the longest message until the stream ends, which is a mebibyte for a watch that is idle for hours. Its
-//! services cannot return a body. So they return an empty stream with [`respond`], and the port exchanges it with [`into_messages`].
+//! services cannot return a body. So they return an empty stream with `respond`, and the port exchanges it with [`into_messages`].
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
