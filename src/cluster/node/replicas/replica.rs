@@ -19,6 +19,7 @@ use quorate_api::wire::trace::{Kind, Span};
 use quorate_base::env::disk_reads::DiskReads;
 use quorate_base::env::tasks::{TaskSet, offload};
 use quorate_base::hlc::OBSERVE_AHEAD_MS_MAX;
+use quorate_base::injected::is_injected;
 use quorate_base::types::key::REQUEST_BYTES_MAX;
 use quorate_base::types::request::{
     Answered, KeyVersion, ReadKind, StoredValue, Write, WriteAnswer, WriteOutcome,
@@ -413,7 +414,14 @@ impl Replica {
         match &scan.snapshot {
             // Any replica that has applied the snapshot's timestamp can read the snapshot.
             Some(snapshot) if self.reader().last_timestamp() >= snapshot.as_of => {}
-            Some(_) | None => self.ready(scan.read).await?,
+            Some(snapshot) => {
+                self.ready(scan.read).await?;
+                // The version of a write to several shards reaches this one only with the decision.
+                if !is_injected("scan-ignores-pending-decision") {
+                    self.wait_decided(Scope::Range(&scan.range), snapshot.as_of).await?;
+                }
+            }
+            None => self.ready(scan.read).await?,
         }
         let mut read = self.read_page(&scan).await?;
         if read.value.rest.is_some() && self.needs_fresh_timestamp(&scan) && self.leads() {
