@@ -16,7 +16,9 @@ const GROWTH_BYTES_PER_MS: u64 = 1024 * 1024;
 const INTERVAL_MS_MIN: u64 = 20;
 const INTERVAL_MS_MAX: u64 = 1_000;
 
-/// Starts a thread that runs until the process ends. It is no task, because an overloaded runtime would delay it.
+/// Returns free pages to the system whenever the process comes near the limit.
+///
+/// The check has its own thread until the process ends, because an overloaded runtime would run it too late.
 pub(super) fn keep_within(limit_bytes: u64) -> io::Result<()> {
     let bytes_max = limit_bytes / 100 * PERCENT_MAX;
     let watch = move || {

@@ -172,6 +172,7 @@ impl Cluster {
         }
         let versions: Vec<Timestamp> = stream::iter(puts).buffer_unordered(8).collect().await;
 
+        // Versions of different shards are ordered only by the clock, so let it advance.
         sleep(Duration::from_millis(10)).await;
         self.change().await;
         versions.into_iter().max().unwrap()
