@@ -6,6 +6,7 @@
 //
 // Reads are linearizable, unless they get one of the read options: [MaxStaleness], [After], [At] or [Follower].
 // The conditions of a write are [IfVersion], [IfValue], [IfAbsent], [IfPresent], [If] and [Holding].
+// An addition can also have the bounds [AtLeast] and [AtMost].
 //
 // Test errors with [errors.Is]. Only [ErrUnknownOutcome] means that a write may have been applied.
 package quorate
@@ -25,6 +26,7 @@ type Client struct {
 	sender   *sender
 	keyspace string
 	err      error // for an invalid keyspace
+	isUrgent bool  // only within a run of a transaction that delays other writes
 }
 
 // Entry is a key with its value.
@@ -193,11 +195,18 @@ func (c *Client) History(ctx context.Context, key string, opts ...Option) (Histo
 func read[R any](
 	ctx context.Context, c *Client, m *method, message any, pin *clusterPin, isComplete func(*R) bool,
 ) ([]R, error) {
-	responses, f := send(ctx, c.sender, request{method: m, body: encode(message), pin: pin}, isComplete)
+	responses, f := send(ctx, c.sender, request{method: c.method(m), body: encode(message), pin: pin}, isComplete)
 	if f != nil {
 		return nil, f.toError()
 	}
 	return responses, nil
+}
+
+func (c *Client) method(m *method) *method {
+	if c.isUrgent {
+		return m.apart(useUrgent)
+	}
+	return m
 }
 
 // observe notes the time of an answer, and checks that it is of the requested moment.

@@ -14,6 +14,9 @@ var (
 	ErrNotFound = errors.New("quorate: key not found")
 	// ErrConditionFailed means that a key is not as a condition of the write requires.
 	ErrConditionFailed = errors.New("quorate: condition failed")
+	// ErrOutOfBounds means that the sum of an addition would not keep [AtLeast] or [AtMost], or that the value is
+	// not a number. Such an error also matches ErrConditionFailed.
+	ErrOutOfBounds = errors.New("quorate: out of bounds")
 	// ErrConflict means that other writes changed what a transaction had read, in each of its runs.
 	ErrConflict = errors.New("quorate: conflict")
 	// ErrInvalid means that the request cannot succeed as it is.
@@ -42,14 +45,15 @@ var (
 type Error struct {
 	// Reason names the cause in capitals, such as KEYSPACE_FULL.
 	Reason string
-	// Key is the key of a failed condition. It is empty for a range.
+	// Key is the key of a failed condition or bound, or of a conflict. It is empty for a range.
 	Key string
-	// Version is the actual version of that key, or 0 if it is absent.
+	// Version is the actual version of that key, or 0 if it is absent. It is 0 for a conflict.
 	Version uint64
 
 	message string
 	matches []error
 	resolve func(context.Context) (Written, error)
+	changed *condition // the key or range of a conflict, if it is known
 }
 
 func (e *Error) Error() string {

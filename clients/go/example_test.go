@@ -58,6 +58,34 @@ func ExampleClient_Transact() {
 	// Output: booked <nil>
 }
 
+func ExampleAtLeast() {
+	db := connect()
+	defer db.Close()
+
+	err := db.Transact(ctx, func(tx *quorate.Tx) error {
+		tx.Add("stock/lamp", -1, quorate.AtLeast(0))
+		return tx.Put("order/17", []byte("lamp"))
+	})
+	if errors.Is(err, quorate.ErrOutOfBounds) {
+		fmt.Println("sold out")
+	}
+	// Output: sold out
+}
+
+func ExampleClient_Page() {
+	db := connect()
+	defer db.Close()
+	_, err := db.Write(ctx, []quorate.Op{quorate.OpPut("product/desk", nil), quorate.OpPut("product/lamp", nil)})
+	check(err)
+
+	first, err := db.Page(ctx, quorate.Prefix("product/"), quorate.Limit(1))
+	check(err)
+	second, err := db.Page(ctx, quorate.Prefix("product/"), quorate.Limit(1), quorate.Cursor(first.Next))
+	check(err)
+	fmt.Println(first.Entries[0].Key, second.Entries[0].Key)
+	// Output: product/desk product/lamp
+}
+
 func ExampleClient_Watch() {
 	db := connect()
 	defer db.Close()

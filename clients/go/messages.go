@@ -17,6 +17,7 @@ type method struct {
 	clusterField uint64
 	idField      uint64 // 0 for a read
 	fitsStream   bool
+	use          use    // any other than useSmall does not wait behind the limits of attempts in progress
 	firstRelease string // empty if all releases have it
 }
 
@@ -33,8 +34,15 @@ var (
 	methodRequests    = &method{path: "/quorate.v1.Kv/Requests"}
 
 	// The write of a lock waits behind no other request.
-	methodLockWrite = &method{path: methodWrite.path, clusterField: methodWrite.clusterField, idField: methodWrite.idField}
+	methodLockWrite = methodWrite.apart(useLocks)
 )
+
+// apart returns the same call for a connection of its own use.
+func (m method) apart(use use) *method {
+	m.use = use
+	m.fitsStream = false
+	return &m
+}
 
 type freshness struct {
 	MaxStalenessMs *uint32 `pb:"1"`
@@ -86,10 +94,11 @@ type getResponse struct {
 }
 
 type batchGetRequest struct {
-	Keys      []string   `pb:"1"`
-	Read      uint32     `pb:"2"`
-	Keyspace  string     `pb:"4"`
-	Freshness *freshness `pb:"5"`
+	Keys        []string   `pb:"1"`
+	Read        uint32     `pb:"2"`
+	Keyspace    string     `pb:"4"`
+	Freshness   *freshness `pb:"5"`
+	DelayWrites bool       `pb:"6"`
 }
 
 type batchGetItem struct {
@@ -119,6 +128,8 @@ type condition struct {
 	Value       []byte    `pb:"3"`
 	Exists      bool      `pb:"4"`
 	NoOtherKeys *keyRange `pb:"5"`
+	AtLeast     *int64    `pb:"6,sint64"`
+	AtMost      *int64    `pb:"7,sint64"`
 }
 
 type operation struct {

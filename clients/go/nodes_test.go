@@ -23,6 +23,20 @@ func keysIn(t *testing.T, db *Client, keys Range, opts ...Option) (found []strin
 	return found
 }
 
+// keysInPages requires that each page before the last one is full.
+func keysInPages(t *testing.T, db *Client, keys Range, size int, opts ...Option) (found []string) {
+	for next := ""; ; {
+		page := must(db.Page(t.Context(), keys, append(opts, Limit(size), Cursor(next))...))
+		for _, entry := range page.Entries {
+			found = append(found, entry.Key)
+		}
+		if next = page.Next; next == "" {
+			return found
+		}
+		equal(t, len(page.Entries), size)
+	}
+}
+
 func nextChange(w *Watch) Event {
 	for event, err := range w.Events() {
 		if must(event, err).Kind != EventResolved {
@@ -87,8 +101,32 @@ func TestScansAndDeletionsCrossPagesShardsAndBuckets(t *testing.T) {
 		all := Between("gy", "h0")
 		equal(t, slices.Sorted(slices.Values(keysIn(t, db, all))), keys)
 		equal(t, len(keysIn(t, db, all, Reverse(), KeysOnly(), Limit(1700))), 1700)
+		equal(t, keysInPages(t, db, all, 1100), keysIn(t, db, all))
+		equal(t, keysInPages(t, db, all, 300, Reverse(), KeysOnly()), keysIn(t, db, all, Reverse()))
+		equal(t, len(must(db.Page(t.Context(), all)).Entries), 100)
+		equal(t, must(db.Count(t.Context(), all)), len(keys))
+		if db.keyspace != "" {
+			equal(t, keysInPages(t, db, All(), 700, Reverse()), keysIn(t, db, All(), Reverse()))
+		}
 		equal(t, must(db.DeleteRange(t.Context(), all)), len(keys))
 	}
+}
+
+func TestRenewKeepsTheValueAndCreatesNoKey(t *testing.T) {
+	db, ctx := connect(t, Config{}), t.Context()
+	equal(t, must(db.Renew(ctx, "session", TTL(time.Hour))), false)
+	version := must(db.Put(ctx, "session", []byte("ann"), IfAbsent()))
+	equal(t, must(db.Renew(ctx, "session")), true)
+	equal(t, must(db.Get(ctx, "session")).Version, version)
+
+	equal(t, must(db.Renew(ctx, "session", TTL(time.Hour))), true)
+	var requests sync.WaitGroup
+	for range 20 {
+		requests.Go(func() { must(db.Renew(ctx, "session")) })
+	}
+	requests.Wait()
+	versions := must(db.History(ctx, "session")).Versions
+	equal(t, fmt.Sprintf("%d %s %s", len(versions), versions[0].Value, versions[0].TTL), "22 ann 1h0m0s")
 }
 
 func TestTransactionsSeeWhatAMapHas(t *testing.T) {

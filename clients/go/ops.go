@@ -11,24 +11,30 @@ import (
 // Op changes one key in [Client.Write]. The zero value is invalid.
 type Op struct {
 	message operation
+	bounds  bounds // of the stored number
 	err     error
 }
 
 // OpPut stores a value. It takes [TTL].
 func OpPut(key string, value []byte, opts ...Option) Op {
 	o, err := parseOptions("OpPut", "", optionTTL, opts)
-	return Op{putMessage(key, bytes.Clone(value), o.ttlS), cmp.Or(checkKey(key), checkValue(value), err)}
+	return Op{message: putMessage(key, bytes.Clone(value), o.ttlS), err: cmp.Or(checkKey(key), checkValue(value), err)}
 }
 
 // OpDelete deletes a key, which may be absent.
 func OpDelete(key string) Op {
-	return Op{operation{Delete: &operationDelete{key}}, checkKey(key)}
+	return Op{message: operation{Delete: &operationDelete{key}}, err: checkKey(key)}
 }
 
-// OpAdd adds to a number, as [Client.Add] does. It takes [TTL].
+// OpAdd adds to a number, as [Client.Add] does. It takes [TTL], [AtLeast] and [AtMost].
 func OpAdd(key string, amount int64, opts ...Option) Op {
-	o, err := parseOptions("OpAdd", "", optionTTL, opts)
-	return Op{addMessage(key, amount, o.ttlS), cmp.Or(checkKey(key), err)}
+	o, err := parseOptions("OpAdd", "", optionTTL|optionBound, opts)
+	return addition(key, amount, o, err)
+}
+
+func addition(key string, amount int64, o *options, err error) Op {
+	stored, boundsErr := o.bounds.beforeAdding(amount)
+	return Op{addMessage(key, amount, o.ttlS), stored, cmp.Or(checkKey(key), err, boundsErr)}
 }
 
 func putMessage(key string, value []byte, ttlS uint32) operation {
@@ -43,6 +49,18 @@ func addMessage(key string, amount int64, ttlS uint32) operation {
 		return operation{Add: &operationAdd{key, amount}}
 	}
 	return operation{AddWithTTL: &operationAddWithTTL{key, amount, ttlS}}
+}
+
+// addedKey returns false for other operations than additions.
+func (op Op) addedKey() (string, bool) {
+	switch {
+	case op.message.Add != nil:
+		return op.message.Add.Key, true
+	case op.message.AddWithTTL != nil:
+		return op.message.AddWithTTL.Key, true
+	default:
+		return "", false
+	}
 }
 
 func (op Op) check() error {

@@ -31,9 +31,12 @@ const (
 	optionKeysOnly
 	optionCurrent
 	optionWait
+	optionBound
+	optionCursor
 
 	optionsOfRead  = optionWeakRead | optionAfter
 	optionsOfWrite = optionIf | optionHolding
+	optionsOfScan  = optionsOfRead | optionLimit | optionReverse | optionKeysOnly
 )
 
 type options struct {
@@ -46,6 +49,8 @@ type options struct {
 	freshness  *freshness
 	limit      int
 	wait       time.Duration
+	bounds     bounds
+	cursor     string
 }
 
 func parseOptions(call, key string, allowed optionKind, list []Option) (*options, error) {
@@ -91,6 +96,22 @@ func TTL(ttl time.Duration) Option {
 	seconds := (ttl-1)/time.Second + 1
 	option := newOption("TTL", optionTTL, func(o *options) { o.ttlS = uint32(seconds) })
 	return option.require(ttl > 0 && seconds <= math.MaxUint32, "must be greater than zero, and at most 136 years")
+}
+
+// AtLeast requires that the sum of an addition is at least this. Otherwise nothing is changed, and the error is
+// [ErrOutOfBounds].
+func AtLeast(sum int64) Option {
+	return bound("AtLeast", bounds{atLeast: &sum})
+}
+
+// AtMost requires that the sum of an addition is at most this. Otherwise nothing is changed, and the error is
+// [ErrOutOfBounds].
+func AtMost(sum int64) Option {
+	return bound("AtMost", bounds{atMost: &sum})
+}
+
+func bound(name string, limit bounds) Option {
+	return newOption(name, optionBound, func(o *options) { o.bounds = o.bounds.tightened(limit) })
 }
 
 // IfVersion requires that the key of the call has this version. 0 means that it is absent.
@@ -156,6 +177,12 @@ func Follower() Option {
 func Limit(count int) Option {
 	option := newOption("Limit", optionLimit, func(o *options) { o.limit = count })
 	return option.require(count >= 0, "must not be negative")
+}
+
+// Cursor continues with the Next of an earlier [Page] of the same range and direction; "" is the first page.
+// The text may come from an untrusted user: it selects no key outside of the range.
+func Cursor(next string) Option {
+	return newOption("Cursor", optionCursor, func(o *options) { o.cursor = next })
 }
 
 // Reverse scans a range from its end to its start.

@@ -27,6 +27,7 @@ const (
 	useLarge
 	useWatches
 	useLocks
+	useUrgent // the runs of transactions that delay other writes
 )
 
 type pool struct {
@@ -79,14 +80,12 @@ func (p *pool) noteRefusal(address string, f *failure) {
 }
 
 func (p *pool) carry(ctx context.Context, address string, m *method, request []byte) ([][]byte, *failure) {
-	use := useSmall
+	use := m.use
 	if len(request) > smallBytesMax {
 		use = useLarge
 		if f := p.checkHealth(ctx, address); f != nil {
 			return nil, f
 		}
-	} else if m == methodLockWrite {
-		use = useLocks
 	} else if m.fitsStream && p.hasStreams {
 		if result := p.stream(address).submit(ctx, m, request); !result.needsCall() {
 			return [][]byte{result.message}, result.failure

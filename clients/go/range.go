@@ -86,6 +86,14 @@ func (r keyRange) isEmpty() bool {
 	return !r.contains(r.Start)
 }
 
+// encloses is false for a range that ends before its start.
+func (r keyRange) encloses(other keyRange) bool {
+	if other.End == "" {
+		return r.Start <= other.Start && r.End == ""
+	}
+	return r.Start <= other.Start && other.Start <= other.End && (r.End == "" || other.End <= r.End)
+}
+
 // without returns the parts before and after another range that are not empty.
 func (r keyRange) without(other keyRange) []keyRange {
 	var parts []keyRange

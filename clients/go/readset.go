@@ -6,6 +6,7 @@
 package quorate
 
 import (
+	"iter"
 	"maps"
 	"slices"
 	"strings"
@@ -110,11 +111,36 @@ func (r *readSet) conditions() []Condition {
 	return conditions
 }
 
+// subjectOf returns the scanned range that contains a changed key, or else the changed key or range itself.
+func (r *readSet) subjectOf(changed condition) condition {
+	index := slices.IndexFunc(r.ranges, func(covered keyRange) bool { return covered.contains(changed.Key) })
+	if changed.NoOtherKeys != nil || index < 0 {
+		return changed
+	}
+	return condition{NoOtherKeys: &r.ranges[index]}
+}
+
+// subjects returns all that can have a line: the keys outside of ranges, and the ranges.
+func (r *readSet) subjects() iter.Seq[condition] {
+	return func(yield func(condition) bool) {
+		for _, key := range r.namedKeys() {
+			if !r.isCovered(key) && !yield(condition{Key: key}) {
+				return
+			}
+		}
+		for _, keys := range r.ranges {
+			if !yield(condition{NoOtherKeys: &keys}) {
+				return
+			}
+		}
+	}
+}
+
 // compare returns a conflict unless a second read has found the same versions.
 func (r *readSet) compare(current map[string]Entry) error {
 	for _, key := range slices.AppendSeq(r.namedKeys(), maps.Keys(current)) {
 		if r.entries[key].Version != current[key].Version {
-			return conflict(condition{Key: key}.subject())
+			return conflict(&condition{Key: key})
 		}
 	}
 	return nil

@@ -5,6 +5,7 @@ package quorate
 import (
 	"context"
 	"crypto/tls"
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"os"
@@ -156,6 +157,10 @@ func TestBadInputSendsNothing(t *testing.T) {
 			errorOf(db.Put(ctx, "k", nil, Holding(nil))),
 			errorOf(db.Put(ctx, "k", nil, If(Condition{}))),
 			errorOf(db.Put(ctx, "k", make([]byte, valueBytesMax+1))),
+			errorOf(db.Put(ctx, "k", nil, AtLeast(0))),
+			errorOf(db.Page(ctx, All(), Limit(0))),
+			errorOf(db.Count(ctx, All(), Limit(1))),
+			errorOf(db.Renew(ctx, "")),
 			errorOf(db.Write(ctx, []Op{{}})),
 			errorOf(db.Write(ctx, slices.Repeat([]Op{OpPut("k", make([]byte, valueBytesMax))}, 9))),
 			errorOf(db.DeleteRange(ctx, Prefix(""))),
@@ -176,6 +181,36 @@ func TestBadInputSendsNothing(t *testing.T) {
 			is(t, err, ErrInvalid)
 		}
 		equal(t, s.addresses, "")
+	})
+}
+
+func TestCursorSelectsNothingOutsideOfItsRange(t *testing.T) {
+	cursorOf := func(part byte, position scanResponse) Option {
+		return Cursor(base64.RawURLEncoding.EncodeToString(append([]byte{part}, encode(&position)...)))
+	}
+	inside := scanResponse{Resume: &keyRange{"c", "d"}, ResumeAsOf: 5, ResumeBorder: "x"}
+	answer := scanned(keyValue{Key: "c"})
+	answer.Resume, answer.ResumeAsOf = &keyRange{"c1", "d"}, 6
+
+	scripted(t, []any{answer}, func(t *testing.T, db *Client, s *script) {
+		cursors := []Option{Cursor("!"), Cursor("\n"), Cursor("AP8"), cursorOf(1, inside)}
+		for _, rest := range []*keyRange{nil, {"a", "d"}, {"c", "e"}, {"c", ""}, {"e", "d"}} {
+			cursors = append(cursors, cursorOf(0, scanResponse{Resume: rest}))
+		}
+		for _, cursor := range cursors {
+			is(t, errorOf(db.Page(t.Context(), Between("b", "d"), cursor)), ErrInvalid)
+		}
+
+		page := must(db.Page(t.Context(), Between("b", "d"), cursorOf(0, inside), Limit(1)))
+		equal(t, sent[scanRequest](s, 0), scanRequest{Range: inside.Resume, Limit: 1, LimitBytes: pageBytes, OneCut: true})
+		equal(t, page.Next, "ABIHCgJjMRIBZA")
+	})
+}
+
+func TestRenewDoesNotReviveAKeyThatExpiresMeanwhile(t *testing.T) {
+	scripted(t, []any{versions(1), refused, &batchGetResponse{Items: []batchGetItem{{}}}}, func(t *testing.T, db *Client, s *script) {
+		equal(t, must(db.Renew(t.Context(), "k", TTL(time.Hour))), false)
+		equal(t, shown(sent[writeRequest](s, 1).Conditions), "k@1")
 	})
 }
 

@@ -13,7 +13,7 @@ const pageBytes = 256 << 10
 // Scan reads the keys of a range in their order; in a hash keyspace, in no order. Each shard is read at one
 // moment. An error is the last element. It takes [Limit], [Reverse], [KeysOnly] and a read option.
 func (c *Client) Scan(ctx context.Context, keys Range, opts ...Option) iter.Seq2[Entry, error] {
-	o, err := parseOptions("Scan", "", optionsOfRead|optionLimit|optionReverse|optionKeysOnly, opts)
+	o, err := parseOptions("Scan", "", optionsOfScan, opts)
 	return func(yield func(Entry, error) bool) {
 		if err := cmp.Or(c.err, keys.check(), err); err != nil {
 			yield(Entry{}, err)
@@ -33,6 +33,23 @@ func (c *Client) Scan(ctx context.Context, keys Range, opts ...Option) iter.Seq2
 			}
 		}
 	}
+}
+
+// Count returns the number of keys in a range. It scans them without their values, so its time grows with that
+// number, and each shard is counted at its own moment. It takes a read option.
+func (c *Client) Count(ctx context.Context, keys Range, opts ...Option) (int, error) {
+	if _, err := parseOptions("Count", "", optionsOfRead, opts); err != nil {
+		return 0, err
+	}
+
+	count := 0
+	for _, err := range c.Scan(ctx, keys, append([]Option{KeysOnly()}, opts...)...) {
+		if err != nil {
+			return 0, err
+		}
+		count++
+	}
+	return count, nil
 }
 
 // scan is the unread rest of a range.
@@ -60,7 +77,11 @@ func (c *Client) newScan(keys keyRange, o *options) *scan {
 }
 
 func (s *scan) isComplete() bool {
-	return s.left <= 0 || s.rest.Range == nil || s.rest.Range.isEmpty()
+	return s.left <= 0 || s.isAtEnd()
+}
+
+func (s *scan) isAtEnd() bool {
+	return s.rest.Range == nil || s.rest.Range.isEmpty()
 }
 
 // nextPage can return no keys although the scan is not complete.

@@ -64,6 +64,7 @@ type sender struct {
 	clock     clusterClock
 	searcher  *searcher
 	outageLog outageLog
+	lines     lines
 
 	small, large, watches permits
 
@@ -74,6 +75,7 @@ type sender struct {
 
 func newSender(t transport, r *routes, timeout time.Duration, log *slog.Logger) *sender {
 	s := &sender{transport: t, routes: r, timeout: timeout, log: log}
+	s.lines.byName = map[lineName]*line{}
 	s.small = make(permits, smallAttemptsMax)
 	s.large = make(permits, largeAttemptsMax)
 	s.watches = make(permits, watchOpeningsMax)
@@ -107,10 +109,11 @@ func send[R any](ctx context.Context, s *sender, r request, isComplete func(*R) 
 	}
 
 	lane, limit := s.small, attemptFirst
-	if r.method == methodLockWrite {
-		lane = nil
-	} else if len(r.body) > smallBytesMax {
+	if len(r.body) > smallBytesMax {
 		lane, limit = s.large, attemptFirst+time.Duration(len(r.body))*timePerByte
+	}
+	if r.method.use != useSmall {
+		lane = nil
 	}
 
 	var responses []R

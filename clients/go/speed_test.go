@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strconv"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -15,6 +16,8 @@ const (
 	speedTurn    = 2 * time.Second
 	speedClients = 64
 	speedKeys    = 10_000
+
+	rushTime = 12 * time.Second
 )
 
 // BenchmarkSpeed takes turns with `quorate bench`, which uses the library for Rust and so finds the leader. All
@@ -65,4 +68,63 @@ func perSecondInRust(kind string) float64 {
 	var result map[string]any
 	must(0, json.Unmarshal([]byte(shared.run(fmt.Sprintf(words, kind, speedClients, speedKeys, speedTurn))), &result))
 	return result["ops_per_s"].(float64)
+}
+
+// BenchmarkRush lets a crowd buy one product with transactions. The stock and the orders are in two shards.
+func BenchmarkRush(b *testing.B) {
+	shared.run("placement pause")
+	shared.run("put stock 100000000")
+
+	var alone float64
+	for _, crowd := range []struct{ goroutines, clients int }{{1, 1}, {256, 1}, {1000, 1}, {256, 4}, {1000, 4}} {
+		b.Run(fmt.Sprintf("goroutines=%d/clients=%d", crowd.goroutines, crowd.clients), func(b *testing.B) {
+			sold, failed := rush(b, crowd.goroutines, crowd.clients)
+			rate := float64(sold) / rushTime.Seconds()
+			b.ReportMetric(0, "ns/op")
+			b.ReportMetric(rate, "sales/s")
+			b.ReportMetric(float64(failed), "failures")
+
+			if crowd.goroutines == 1 {
+				alone = rate
+			}
+			if rate < alone/2 || failed > 0 && crowd.goroutines <= 256 {
+				b.Errorf("%.0f sales a second and %d failures; one goroutine sells %.0f", rate, failed, alone)
+			}
+		})
+	}
+}
+
+// rush counts the sales within its time, and the failures of all transactions that begin in it.
+func rush(b *testing.B, goroutines, clients int) (sold, failed int64) {
+	var dbs []*Client
+	for i := range clients {
+		dbs = append(dbs, connect(b, Config{Timeout: 10 * time.Second}))
+		must(dbs[i].Get(b.Context(), "stock"))
+	}
+
+	var sales, failures atomic.Int64
+	var buyers sync.WaitGroup
+	end := time.Now().Add(rushTime)
+	for i := range goroutines {
+		buyers.Go(func() {
+			for time.Now().Before(end) {
+				if dbs[i%clients].Transact(b.Context(), buy) != nil {
+					failures.Add(1)
+				} else if time.Now().Before(end) {
+					sales.Add(1)
+				}
+			}
+		})
+	}
+	buyers.Wait()
+	return sales.Load(), failures.Load()
+}
+
+func buy(tx *Tx) error {
+	stock, err := tx.Get("stock")
+	if err == nil && must(strconv.Atoi(string(stock.Value))) > 0 {
+		tx.Add("stock", -1)
+		tx.Put(fmt.Sprint("order/", rand.Uint64()), []byte("paid"))
+	}
+	return err
 }

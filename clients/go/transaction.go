@@ -7,7 +7,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"maps"
 	"math"
 	"math/rand/v2"
 	"slices"
@@ -25,14 +24,19 @@ const (
 	// A transaction with a scan is starving if it has run this often, and has less than this time left.
 	starvingRuns = 8
 	starvingLeft = 3 * time.Second
+
+	// After so many conflicts, each run delays the writes of the last keys on which the transaction has lost.
+	conflictsBeforeDelay = 2
+	lostKeysMax          = 16
 )
 
 // Transact runs a function and applies its changes together, as if no other write happened in between. It takes
 // [Holding].
 //
 // If something changes that the function has read, it runs again, so it must have no other effects. Such a run
-// can see values of different moments, and must not panic over them; its result is discarded. At the deadline,
-// Transact returns [ErrConflict].
+// can see values of different moments, and must not panic over them; its result is discarded. The transactions
+// of one client that conflict on a key run again one at a time, the oldest first. At the deadline, Transact
+// returns [ErrConflict].
 //
 // If the function returns an error or panics, nothing is changed, and the caller gets that error or panic. But
 // if its reads cannot be checked, as in an outage, the caller gets the error of that check.
@@ -46,123 +50,139 @@ func (c *Client) Transact(ctx context.Context, function func(tx *Tx) error, opts
 		deadline = time.Now().Add(c.sender.timeout)
 	}
 
-	for runs := 1; ; runs++ {
-		if ctx.Err() != nil {
-			return ended(ctx, nil).toError()
-		}
-		began := time.Now()
-		tx := &Tx{ctx: ctx, deadline: deadline, client: c, changes: map[string]change{}}
-		tx.read.entries = map[string]Entry{}
-		isOutdated, err := tx.run(function, o.lock)
-		if !isOutdated {
+	t := &transaction{ctx: ctx, deadline: deadline, client: c, lock: o.lock, place: c.sender.lines.newPlace()}
+	defer c.sender.lines.leave(t.place)
+	for ctx.Err() == nil {
+		if runsAgain, err := t.run(function); !runsAgain {
 			return err
 		}
-
-		// A commit just before the deadline would have an unknown outcome.
-		took, left := time.Since(began), time.Until(deadline)
-		pause := pauseAfter(runs, took, left, len(tx.read.ranges) > 0, rand.Float64())
-		if pause+min(2*took, requestTimeMin) >= left {
-			return err
-		}
-		c.sender.sleep(ctx, pause)
 	}
+	return ended(ctx, nil).toError()
 }
 
-// run calls the function and commits.
-func (tx *Tx) run(function func(*Tx) error, lock *Lock) (isOutdated bool, err error) {
-	if lock != nil {
-		if err := lock.checkFor(tx.client); err != nil {
+// transaction is one call of Transact, with all its runs.
+type transaction struct {
+	ctx      context.Context
+	deadline time.Time
+	client   *Client
+	lock     *Lock
+	place    *place
+
+	wasGivenTurn bool // for the next run; the turn may have ended since
+	conflicts    int
+	lostKeys     []string // the latest last
+}
+
+// run calls the function and commits. If the function must run again, it waits until it may.
+func (t *transaction) run(function func(*Tx) error) (runsAgain bool, err error) {
+	if t.lock != nil {
+		if err := t.lock.checkFor(t.client); err != nil {
 			return false, err
 		}
 	}
+	began := time.Now()
+	tx := t.begin()
 	returned := tx.call(function)
 	if tx.hasFailedRead || errors.Is(returned, ErrUnknownOutcome) {
 		return false, cmp.Or(returned, tx.err)
 	}
 	returned = cmp.Or(returned, tx.err)
 
-	ctx, cancel := tx.requestContext()
-	defer cancel()
 	if returned == nil && len(tx.changes) > 0 {
-		err = tx.commit(ctx, lock)
-		return errors.Is(err, ErrConflict), err
-	}
-
-	// An outdated value may also have caused the error of the function.
-	if err = tx.validate(ctx); errors.Is(err, ErrConflict) {
-		return true, err
-	} else if err != nil {
-		// The caller must not act on an error that could not be confirmed.
-		return false, err
-	}
-	if returned == nil && lock != nil {
-		return false, lock.verify(ctx)
-	}
-	return false, returned
-}
-
-func (tx *Tx) call(function func(*Tx) error) error {
-	tx.isRunning = true
-	defer func() { tx.isRunning = false }()
-	return function(tx)
-}
-
-func (tx *Tx) commit(ctx context.Context, lock *Lock) error {
-	// Sorted, so that competing transactions begin in the same shard and one of them succeeds.
-	var ops []Op
-	for _, key := range slices.Sorted(maps.Keys(tx.changes)) {
-		ops = append(ops, tx.changes[key].op(key))
-	}
-
-	w, err := tx.client.prepare(ops, tx.read.conditions(), lock)
-	if err != nil {
-		return err
-	}
-	w.isCommit = true
-	_, err = w.send(ctx, w.sender.clock.newWrite())
-	return err
-}
-
-// validate reads everything again. One consistent snapshot needs no check.
-func (tx *Tx) validate(ctx context.Context) error {
-	if tx.read.snapshots.count <= 1 {
-		return nil
-	}
-
-	current, err := tx.readAgain(ctx)
-	// All shards were idle for so long that the next write has ended the history of that timestamp.
-	if errors.Is(err, ErrHistoryLost) {
-		return conflict("a shard")
-	}
-	if err != nil {
-		return err
-	}
-	return tx.read.compare(current)
-}
-
-// readAgain returns the existing keys among all that was read. It ends early in a range with more keys than before.
-func (tx *Tx) readAgain(ctx context.Context) (map[string]Entry, error) {
-	// A read of keys is atomic, but a scan reads each shard at another moment unless it has a timestamp.
-	o := &options{given: optionKeysOnly}
-	if len(tx.read.ranges) > 0 {
-		o.freshness = &freshness{At: &tx.read.snapshots.newest}
-	}
-	current, _, err := tx.client.snapshot(ctx, slices.DeleteFunc(tx.read.namedKeys(), tx.read.isCovered), o)
-	if err != nil {
-		return nil, err
-	}
-
-	for _, keys := range tx.read.ranges {
-		o.limit = tx.read.countIn(keys) + 1
-		entries, err := readOrdered(ctx, tx.client.newScan(keys, o))
-		if err != nil {
-			return nil, err
+		if subject, mustJoin := t.lineAhead(tx, time.Since(began)); mustJoin {
+			return t.awaitTurn(t.join(subject), time.Since(began), conflict(&subject))
 		}
-		for _, entry := range entries {
-			current[entry.Key] = entry
-		}
+		err = tx.commit(t.lock)
+	} else {
+		// An outdated value may also have caused the error of the function.
+		err = tx.confirm(t.lock, returned == nil)
 	}
-	return current, nil
+
+	if lost, _ := errors.AsType[*Error](err); errors.Is(err, ErrConflict) {
+		return t.waitAfter(lost, &tx.read, time.Since(began))
+	}
+	// The caller must not act on an error of the function that could not be confirmed.
+	return false, cmp.Or(err, returned)
+}
+
+func (t *transaction) begin() *Tx {
+	tx := &Tx{ctx: t.ctx, deadline: t.deadline, client: t.client, changes: map[string]change{}, bounds: map[string]bounds{}}
+	tx.read.entries = map[string]Entry{}
+	if t.conflicts >= conflictsBeforeDelay && len(t.lostKeys) > 0 {
+		tx.delayWrites(t.lostKeys)
+	}
+	return tx
+}
+
+// lineAhead returns a subject whose line a run must join instead of committing, or new runs would always beat the
+// head of that line. A run that was given a turn joins none, or two lines could pass it back and forth.
+func (t *transaction) lineAhead(tx *Tx, took time.Duration) (subject condition, mustJoin bool) {
+	if t.wasGivenTurn || waitMax(took, time.Until(t.deadline)) <= 0 {
+		return condition{}, false
+	}
+	return t.client.sender.lines.find(t.client.keyspace, tx.read.subjects())
+}
+
+// waitAfter takes a conflict, and waits for a turn or takes a pause.
+func (t *transaction) waitAfter(lost *Error, read *readSet, took time.Duration) (runsAgain bool, err error) {
+	t.conflicts++
+	t.lostKeys = withLatest(t.lostKeys, lost.Key)
+	if lost.changed == nil {
+		t.wasGivenTurn = false
+		t.client.sender.lines.leave(t.place)
+	} else if turn := t.join(read.subjectOf(*lost.changed)); turn != nil {
+		return t.awaitTurn(turn, took, lost)
+	}
+
+	// A commit just before the deadline would have an unknown outcome.
+	left := time.Until(t.deadline)
+	pause := pauseAfter(t.conflicts, took, left, len(read.ranges) > 0, rand.Float64())
+	if pause+min(2*took, requestTimeMin) >= left {
+		return false, lost
+	}
+	t.client.sender.sleep(t.ctx, pause)
+	return true, nil
+}
+
+// join returns nil if the transaction has the turn at once. Otherwise the next run begins only with a turn.
+func (t *transaction) join(subject condition) <-chan struct{} {
+	t.wasGivenTurn = true
+	return t.client.sender.lines.join(t.place, lineFor(t.client.keyspace, subject))
+}
+
+// awaitTurn returns the conflict if the turn does not come in time.
+func (t *transaction) awaitTurn(turn <-chan struct{}, took time.Duration, lost error) (runsAgain bool, err error) {
+	if turn == nil {
+		return true, nil
+	}
+	select {
+	case <-turn:
+	case <-t.ctx.Done():
+	case <-time.After(waitMax(took, time.Until(t.deadline))):
+		return false, lost
+	case <-t.client.sender.life.Done():
+		return false, failureClosed.toError()
+	}
+
+	if t.ctx.Err() == context.DeadlineExceeded {
+		return false, lost
+	}
+	return true, nil
+}
+
+// waitMax returns the longest wait in a line that leaves time for a run. The last run may have been much shorter
+// than the next one, since it need not have committed.
+func waitMax(took, left time.Duration) time.Duration {
+	return left - min(max(2*took, min(attemptMin, left/2)), requestTimeMin)
+}
+
+// withLatest moves or adds a key to the end of the lost keys. A conflict on a range has none.
+func withLatest(keys []string, key string) []string {
+	if key == "" {
+		return keys
+	}
+	keys = append(slices.DeleteFunc(keys, func(other string) bool { return other == key }), key)
+	return keys[max(len(keys)-lostKeysMax, 0):]
 }
 
 // pauseAfter returns the pause after a conflict.
@@ -183,6 +203,14 @@ func pauseAfter(runs int, took, left time.Duration, hasScanned bool, jitter floa
 	return max(time.Duration(long*(1-jitter/2)), doubled(pauseFirst, pauseQuickMax, runs, jitter))
 }
 
-func conflict(subject string) error {
-	return newError(ErrConflict, "CONFLICT", "another write has changed %s; nothing was changed, retry", subject)
+// conflict takes the key or range that has changed, or nil if that is unknown.
+func conflict(changed *condition) error {
+	const format = "another write has changed %s; nothing was changed, retry"
+	if changed == nil {
+		return newError(ErrConflict, "CONFLICT", format, "a shard")
+	}
+	err := newError(ErrConflict, "CONFLICT", format, changed.subject())
+	err.Key = changed.Key
+	err.changed = changed
+	return err
 }

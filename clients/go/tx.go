@@ -26,6 +26,8 @@ type Tx struct {
 	client   *Client
 	read     readSet
 	changes  map[string]change
+	added    []string          // the keys whose first change was an addition, in that order
+	bounds   map[string]bounds // of the stored numbers; they stay after a put or a delete
 
 	isRunning     bool
 	err           error // the first one
@@ -128,21 +130,50 @@ func (tx *Tx) Delete(key string) error {
 }
 
 // Add adds to a number, as [Client.Add] does. It does not read the key, and so causes no conflict.
-// It takes no option yet.
+//
+// It takes [AtLeast] and [AtMost], which limit the number after this addition. They are checked at the commit,
+// so [ErrOutOfBounds] comes from Transact. Only after its own Put or Delete of the key does Add know the result.
 func (tx *Tx) Add(key string, amount int64, opts ...Option) error {
-	if _, err := parseOptions("Tx.Add", "", 0, opts); err != nil {
-		return tx.check(err)
+	o, err := parseOptions("Tx.Add", "", optionBound, opts)
+	if err = tx.check(cmp.Or(err, checkKey(key))); err != nil {
+		return err
+	}
+	if tx.changes[key].kind == changeAdd {
+		return tx.check(tx.addToStored(key, amount, o.bounds))
+	}
+	return tx.check(tx.addToOwn(key, amount, o.bounds))
+}
+
+func (tx *Tx) addToStored(key string, amount int64, limits bounds) error {
+	earlier, isChanged := tx.changes[key]
+	total, sumErr := checkedSum(key, earlier.amount, amount)
+	stored, boundsErr := limits.beforeAdding(total)
+	if err := cmp.Or(sumErr, boundsErr); err != nil {
+		return err
 	}
 
-	next := tx.changes[key]
-	var err error
-	if next.kind == changeAdd {
-		next.amount, err = checkedSum(key, next.amount, amount)
-	} else {
-		next.value, err = sum(key, next.value, next.kind == changePut, amount)
-		next.kind = changePut
+	tx.changes[key] = change{kind: changeAdd, amount: total}
+	if !isChanged {
+		tx.added = append(tx.added, key)
 	}
-	return tx.set(key, next, err)
+	if stored != (bounds{}) {
+		tx.bounds[key] = tx.bounds[key].tightened(stored)
+	}
+	return nil
+}
+
+// addToOwn adds to a key that the function has put or deleted.
+func (tx *Tx) addToOwn(key string, amount int64, limits bounds) error {
+	own := tx.changes[key]
+	exists := own.kind == changePut
+	before, boundsErr := limits.beforeAdding(amount)
+	value, sumErr := sum(key, own.value, exists, amount)
+	if err := cmp.Or(boundsErr, before.check(key, own.value, exists), sumErr); err != nil {
+		return err
+	}
+
+	tx.changes[key] = change{kind: changePut, value: value, ttlS: own.ttlS}
+	return nil
 }
 
 func (tx *Tx) set(key string, next change, err error) error {
@@ -150,6 +181,12 @@ func (tx *Tx) set(key string, next change, err error) error {
 		tx.changes[key] = next
 	}
 	return err
+}
+
+func (tx *Tx) call(function func(*Tx) error) error {
+	tx.isRunning = true
+	defer func() { tx.isRunning = false }()
+	return function(tx)
 }
 
 // check records an error, and returns the first one.
@@ -163,6 +200,18 @@ func (tx *Tx) check(err error) error {
 
 func (tx *Tx) requestContext() (context.Context, context.CancelFunc) {
 	return context.WithTimeout(tx.ctx, max(time.Until(tx.deadline), requestTimeMin))
+}
+
+// delayWrites lets the run win against writes without a read, which never lose and never wait in a line. The
+// delayed writes can take all permits of the client, so the requests of the run need none.
+func (tx *Tx) delayWrites(keys []string) {
+	ctx, cancel := tx.requestContext()
+	defer cancel()
+
+	tx.client = &Client{sender: tx.client.sender, keyspace: tx.client.keyspace, isUrgent: true}
+	message := &batchGetRequest{Keys: keys, Keyspace: tx.client.keyspace, DelayWrites: true}
+	// No result depends on the delay, and the reads of the function report an outage.
+	read[struct{}](ctx, tx.client, methodBatchGet, message, nil, nil)
 }
 
 func (tx *Tx) readKeys(keys []string) error {

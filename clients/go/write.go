@@ -6,7 +6,9 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"slices"
 	"sync"
+	"time"
 )
 
 const (
@@ -28,7 +30,8 @@ type Written struct {
 // Put stores a value and returns its version. It takes [TTL] and conditions.
 func (c *Client) Put(ctx context.Context, key string, value []byte, opts ...Option) (uint64, error) {
 	o, err := parseOptions("Put", key, optionsOfWrite|optionIfKey|optionTTL, opts)
-	written, err := c.write(ctx, o, Op{putMessage(key, value, o.ttlS), cmp.Or(checkKey(key), checkValue(value), err)})
+	err = cmp.Or(checkKey(key), checkValue(value), err)
+	written, err := c.write(ctx, o, Op{message: putMessage(key, value, o.ttlS), err: err})
 	return written.Version, err
 }
 
@@ -42,19 +45,42 @@ func (c *Client) Delete(ctx context.Context, key string, opts ...Option) (bool, 
 	return written.Deleted > 0, err
 }
 
-// Add adds to a number in decimal text, and returns the sum. An absent key counts as 0. It takes [TTL] and
-// conditions.
+// Add adds to a number in decimal text, and returns the sum. An absent key counts as 0. It takes [TTL],
+// [AtLeast], [AtMost] and conditions.
 func (c *Client) Add(ctx context.Context, key string, amount int64, opts ...Option) (int64, error) {
-	o, err := parseOptions("Add", key, optionsOfWrite|optionIfKey|optionTTL, opts)
-	written, err := c.write(ctx, o, Op{addMessage(key, amount, o.ttlS), cmp.Or(checkKey(key), err)})
+	o, err := parseOptions("Add", key, optionsOfWrite|optionIfKey|optionTTL|optionBound, opts)
+	written, err := c.write(ctx, o, addition(key, amount, o, err))
 	if err != nil {
 		return 0, err
 	}
 	return written.Numbers[0], nil
 }
 
+// Renew begins the time to live of a key again, and reports whether the key exists. It keeps the value, and never
+// creates a key. It takes [TTL]; the default is the stored one, and a key without one then stays as it is.
+//
+// It is a transaction, which gives the key a new version, and has the errors of [Client.Transact].
+func (c *Client) Renew(ctx context.Context, key string, opts ...Option) (bool, error) {
+	o, err := parseOptions("Renew", "", optionTTL, opts)
+	if err != nil {
+		return false, err
+	}
+
+	err = c.Transact(ctx, func(tx *Tx) error {
+		entry, err := tx.Get(key)
+		if err != nil || entry.TTL == 0 && o.ttlS == 0 {
+			return err
+		}
+		return tx.Put(key, entry.Value, TTL(cmp.Or(time.Duration(o.ttlS)*time.Second, entry.TTL)))
+	})
+	if errors.Is(err, ErrNotFound) {
+		return false, nil
+	}
+	return err == nil, err
+}
+
 // Write applies 1 to 1,000 operations together, at most one for each key and with up to 4 MiB in all.
-// It takes [If] and [Holding].
+// It takes [If] and [Holding]. If many writes change one key, put its operation first.
 func (c *Client) Write(ctx context.Context, ops []Op, opts ...Option) (Written, error) {
 	o, err := parseOptions("Write", "", optionsOfWrite, opts)
 	if err != nil {
@@ -76,14 +102,14 @@ type preparedWrite struct {
 	sender     *sender
 	method     *method
 	body       []byte
-	conditions []condition // that of the lock first
+	conditions []condition // that of the lock first, and those of bounds last
 	additions  int
 	lock       *Lock
 	isCommit   bool // of a transaction
 }
 
 func (c *Client) prepare(ops []Op, conditions []Condition, lock *Lock) (*preparedWrite, error) {
-	w := &preparedWrite{sender: c.sender, method: methodWrite, lock: lock}
+	w := &preparedWrite{sender: c.sender, method: c.method(methodWrite), lock: lock}
 	err := c.err
 	if lock != nil {
 		err = cmp.Or(err, lock.checkFor(c))
@@ -94,14 +120,16 @@ func (c *Client) prepare(ops []Op, conditions []Condition, lock *Lock) (*prepare
 		w.conditions = append(w.conditions, condition.message)
 	}
 
-	message := &writeRequest{Conditions: w.conditions, Keyspace: c.keyspace}
+	message := &writeRequest{Keyspace: c.keyspace}
 	for _, op := range ops {
 		err = cmp.Or(err, op.check())
 		message.Operations = append(message.Operations, op.message)
-		if op.message.Add != nil || op.message.AddWithTTL != nil {
+		if key, isAddition := op.addedKey(); isAddition {
 			w.additions++
+			w.conditions = append(w.conditions, op.bounds.conditions(key)...)
 		}
 	}
+	message.Conditions = w.conditions
 	if len(ops) == 0 || len(ops) > keysMax {
 		err = invalid("write", "must change 1 to %d keys, not %d", keysMax, len(ops))
 	}
@@ -119,7 +147,8 @@ func (c *Client) prepare(ops []Op, conditions []Condition, lock *Lock) (*prepare
 func (w *preparedWrite) send(ctx context.Context, pending pendingWrite) (Written, error) {
 	responses, f := send(ctx, w.sender, request{method: w.method, body: w.body, write: &pending}, w.isAnswer)
 	if f != nil {
-		return Written{}, pending.toError(f, func(ctx context.Context) (Written, error) { return w.send(ctx, pending) })
+		resolve := func(ctx context.Context) (Written, error) { return w.send(ctx, pending) }
+		return Written{}, pending.toError(w.explain(f), resolve)
 	}
 
 	response := responses[0]
@@ -137,13 +166,26 @@ func (w *preparedWrite) isAnswer(response *writeResponse) bool {
 	return response.ConditionFailed != nil && response.ConditionFailed.Condition < uint32(len(w.conditions))
 }
 
+// explain replaces the message of a node up to 0.8.0, which takes a bound for a condition without a kind.
+func (w *preparedWrite) explain(f *failure) *failure {
+	if f.reason != "INVALID" || f.field != "conditions.must" || !slices.ContainsFunc(w.conditions, condition.isBound) {
+		return f
+	}
+	explained := *f
+	explained.message = "a node of the cluster does not support bounds; upgrade all nodes"
+	return &explained
+}
+
 func (w *preparedWrite) refusal(failed *writeResponseConditionFailed) error {
 	condition := w.conditions[failed.Condition]
 	if w.lock != nil && failed.Condition == 0 {
 		return w.lock.lose()
 	}
+	if condition.isBound() {
+		return outOfBounds(condition.Key, failed.Actual)
+	}
 	if w.isCommit {
-		return conflict(condition.subject())
+		return conflict(&condition)
 	}
 
 	err := newError(ErrConditionFailed, "CONDITION_FAILED", "%s is not as expected; nothing was changed", condition.subject())

@@ -6,6 +6,7 @@ package quoratetest
 
 import (
 	"cmp"
+	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -13,6 +14,7 @@ import (
 	"net/url"
 	"os"
 	"os/exec"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -30,7 +32,8 @@ type Cluster struct {
 	Endpoints string
 	Nodes     []Node
 
-	t testing.TB
+	t    testing.TB
+	path string // of the program
 	// mu is held from a command until its answer.
 	mu       sync.Mutex
 	commands io.Writer
@@ -78,7 +81,7 @@ func Start(t testing.TB, options ...Option) *Cluster {
 		t.Fatalf("%v; put the program from the archive of a release into PATH, or set QUORATE_BINARY to its path", err)
 	}
 
-	c := &Cluster{t: t, commands: stdin, answers: json.NewDecoder(stdout), errors: stderr}
+	c := &Cluster{t: t, path: path, commands: stdin, answers: json.NewDecoder(stdout), errors: stderr}
 	t.Cleanup(func() {
 		if t.Failed() {
 			c.showLogs()
@@ -99,6 +102,13 @@ func (c *Cluster) Client() *quorate.Client {
 	}
 	c.t.Cleanup(func() { db.Close() })
 	return db
+}
+
+// Split lets a shard begin at a key, unless one does. It also turns merging off, so that the shards stay apart.
+func (c *Cluster) Split(key string) {
+	c.t.Helper()
+	c.run("placement", "set", "merge_bytes", "0")
+	c.run("shard", "split", "--hex", "--at", hex.EncodeToString([]byte(key)))
 }
 
 // Leader returns the name of the node that leads the shard of a key.
@@ -141,6 +151,16 @@ func (c *Cluster) Resume(node string) {
 func (c *Cluster) Restart(node string) {
 	c.t.Helper()
 	c.ask("restart", node)
+}
+
+func (c *Cluster) run(arguments ...string) {
+	c.t.Helper()
+	program := exec.Command(c.path, append(arguments, "--endpoints", c.Endpoints, "--timeout", "1m")...)
+	// Variables such as QUORATE_TLS_DIR are meant for another cluster.
+	program.Env = slices.DeleteFunc(os.Environ(), func(variable string) bool { return strings.HasPrefix(variable, "QUORATE_") })
+	if printed, err := program.CombinedOutput(); err != nil {
+		c.t.Fatalf("quorate %s: %v: %s", strings.Join(arguments, " "), err, printed)
+	}
 }
 
 func (c *Cluster) ask(command string, arguments ...string) string {

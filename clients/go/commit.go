@@ -1,0 +1,158 @@
+// Ends one run of a transaction: with a write, or with a check of its reads.
+
+package quorate
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"slices"
+)
+
+func (tx *Tx) commit(lock *Lock) error {
+	ctx, cancel := tx.requestContext()
+	defer cancel()
+
+	var ops []Op
+	for _, key := range tx.changedKeys() {
+		ops = append(ops, tx.changes[key].op(key))
+	}
+	w, err := tx.client.prepare(ops, tx.conditions(), lock)
+	if err != nil {
+		return err
+	}
+	w.isCommit = true
+	_, err = tx.settle(ctx, func(ctx context.Context) (Written, error) { return w.send(ctx, w.sender.clock.newWrite()) })
+	return err
+}
+
+// changedKeys returns the order of the operations. The keys are sorted, so that competing transactions begin in
+// the same shard and one of them succeeds. But writes do not wait for each other over a first key that they only
+// add to, so such a key comes first.
+func (tx *Tx) changedKeys() []string {
+	keys := slices.Sorted(maps.Keys(tx.changes))
+	if first, exists := tx.firstUnreadAddition(); exists {
+		others := slices.DeleteFunc(keys, func(key string) bool { return key == first })
+		return slices.Insert(others, 0, first)
+	}
+	return keys
+}
+
+func (tx *Tx) firstUnreadAddition() (key string, exists bool) {
+	for _, key := range tx.added {
+		if tx.changes[key].kind == changeAdd && !tx.read.has(key) {
+			return key, true
+		}
+	}
+	return "", false
+}
+
+// conditions returns those of the reads, and then those of the bounds.
+func (tx *Tx) conditions() []Condition {
+	conditions := tx.read.conditions()
+	var ofBounds []Condition
+	for _, key := range slices.Sorted(maps.Keys(tx.bounds)) {
+		// A scan has not found this key, but the check of its range accepts keys that other conditions name.
+		if _, isNamed := tx.read.entries[key]; !isNamed && tx.read.isCovered(key) {
+			conditions = append(conditions, Absent(key))
+		}
+		for _, bound := range tx.bounds[key].conditions(key) {
+			ofBounds = append(ofBounds, Condition{message: bound})
+		}
+	}
+	return append(conditions, ofBounds...)
+}
+
+// settle sends the commit, also for Resolve.
+func (tx *Tx) settle(ctx context.Context, send func(context.Context) (Written, error)) (Written, error) {
+	written, err := send(ctx)
+	if err == nil {
+		written.Numbers = tx.inKeyOrder(written.Numbers)
+		return written, nil
+	}
+
+	// The amount may come from an outdated read, whose shard the write has not reached. Only a linearizable read
+	// shows that the reads were still current when the bound failed.
+	if errors.Is(err, ErrOutOfBounds) {
+		return Written{}, cmp.Or(tx.compareWith(ctx, nil), err)
+	}
+	if unknown, _ := errors.AsType[*Error](err); errors.Is(err, ErrUnknownOutcome) {
+		sendAgain := unknown.resolve
+		unknown.resolve = func(ctx context.Context) (Written, error) { return tx.settle(ctx, sendAgain) }
+	}
+	return Written{}, err
+}
+
+// inKeyOrder sorts the sums of a commit by their keys. Callers of Resolve do not know which key came first.
+func (tx *Tx) inKeyOrder(sums []int64) []int64 {
+	first, exists := tx.firstUnreadAddition()
+	if !exists {
+		return sums
+	}
+	index := 0
+	for _, key := range tx.added {
+		if key < first && tx.changes[key].kind == changeAdd {
+			index++
+		}
+	}
+	return slices.Concat(sums[1:index+1], sums[:1], sums[index+1:])
+}
+
+// confirm checks a run that changes nothing. If it has succeeded, its lock must still be held.
+func (tx *Tx) confirm(lock *Lock, hasSucceeded bool) error {
+	ctx, cancel := tx.requestContext()
+	defer cancel()
+
+	if err := tx.validate(ctx); err != nil || lock == nil || !hasSucceeded {
+		return err
+	}
+	return lock.verify(ctx)
+}
+
+// validate reads everything again. One consistent snapshot needs no check.
+func (tx *Tx) validate(ctx context.Context) error {
+	if tx.read.snapshots.count <= 1 {
+		return nil
+	}
+
+	// A read of keys is atomic, but a scan reads each shard at another moment unless it has a timestamp.
+	if len(tx.read.ranges) > 0 {
+		return tx.compareWith(ctx, &freshness{At: &tx.read.snapshots.newest})
+	}
+	return tx.compareWith(ctx, nil)
+}
+
+// compareWith returns a conflict if the reads differ from those of a moment, or with nil from linearizable ones.
+func (tx *Tx) compareWith(ctx context.Context, moment *freshness) error {
+	current, err := tx.readAgain(ctx, moment)
+	// All shards were idle for so long that the next write has ended the history of that timestamp.
+	if errors.Is(err, ErrHistoryLost) {
+		return conflict(nil)
+	}
+	if err != nil {
+		return err
+	}
+	return tx.read.compare(current)
+}
+
+// readAgain returns the existing keys among all that was read. It ends early in a range with more keys than before.
+func (tx *Tx) readAgain(ctx context.Context, moment *freshness) (map[string]Entry, error) {
+	o := &options{given: optionKeysOnly, freshness: moment}
+	current, _, err := tx.client.snapshot(ctx, slices.DeleteFunc(tx.read.namedKeys(), tx.read.isCovered), o)
+	if err != nil {
+		return nil, err
+	}
+
+	for _, keys := range tx.read.ranges {
+		o.limit = tx.read.countIn(keys) + 1
+		entries, err := readOrdered(ctx, tx.client.newScan(keys, o))
+		if err != nil {
+			return nil, err
+		}
+		for _, entry := range entries {
+			current[entry.Key] = entry
+		}
+	}
+	return current, nil
+}

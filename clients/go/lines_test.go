@@ -1,0 +1,174 @@
+// The lines of transactions, and the delay of writes, with scripted nodes.
+
+package quorate
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+// occupy gives another transaction the turn of a line, and returns the function that ends it.
+func occupy(db *Client, name lineName) (leave func()) {
+	p := db.sender.lines.newPlace()
+	db.sender.lines.join(p, name)
+	return func() { db.sender.lines.leave(p) }
+}
+
+func rewrite(tx *Tx) error {
+	entry, _ := tx.Get("k")
+	return tx.Put("k", entry.Value)
+}
+
+func TestTransactionsRunAgainOneAtATimeAndTheOldestFirst(t *testing.T) {
+	answers := slices.Concat(slices.Repeat([]any{versions(1)}, 3), []any{refused}, slices.Repeat([]any{versions(2), done}, 3))
+	scripted(t, answers, func(t *testing.T, db *Client, _ *script) {
+		var all sync.WaitGroup
+		var order []int
+		for age := range 3 {
+			runs := 0
+			all.Go(func() {
+				must(0, db.Transact(t.Context(), func(tx *Tx) error {
+					err := rewrite(tx)
+					if runs++; runs == 1 {
+						time.Sleep(time.Duration(3-age) * time.Microsecond)
+					} else {
+						order = append(order, age)
+					}
+					return err
+				}))
+			})
+			synctest.Wait()
+		}
+		// The youngest one loses first, and so has the turn. The others join before their commits.
+		all.Wait()
+		equal(t, order, []int{2, 0, 1})
+		equal(t, len(db.sender.lines.byName), 0)
+	})
+}
+
+func TestNewRunJoinsALineInsteadOfCommitting(t *testing.T) {
+	scripted(t, []any{versions(1), versions(1), done, versions(1), versions(2), done}, func(t *testing.T, db *Client, s *script) {
+		began := time.Now()
+		occupy(db, lineName{key: "k"})
+		is(t, db.Transact(t.Context(), func(tx *Tx) error { return errorOf(tx.Get("k")) }), nil)
+		is(t, db.Keyspace("other").Transact(t.Context(), rewrite), nil)
+		equal(t, time.Since(began), 0)
+
+		// The head never leaves, so its turn must expire.
+		is(t, db.Transact(t.Context(), rewrite), nil)
+		equal(t, time.Since(began), turnMax)
+		equal(t, shown(sent[writeRequest](s, 5).Conditions), "k@2")
+	})
+}
+
+func TestRunWithATurnCommitsAlthoughItIsLateAndAnotherLineExists(t *testing.T) {
+	scripted(t, []any{versions(1, 1), refused, versions(2, 1), done}, func(t *testing.T, db *Client, _ *script) {
+		runs := 0
+		is(t, db.Transact(t.Context(), func(tx *Tx) error {
+			if runs++; runs == 2 {
+				time.Sleep(2 * turnMax)
+				occupy(db, lineName{key: "b"})
+			}
+			tx.GetMany([]string{"a", "b"})
+			return tx.Put("a", nil)
+		}), nil)
+		equal(t, runs, 2)
+	})
+}
+
+func TestHeadThatLosesKeepsItsTurnForAnotherSecond(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ls := &lines{byName: map[lineName]*line{}}
+		older, head, began := ls.newPlace(), ls.newPlace(), time.Now()
+		ls.join(head, lineName{key: "k"})
+		turn := ls.join(older, lineName{key: "k"})
+		time.Sleep(turnMax / 2)
+		equal(t, ls.join(head, lineName{key: "k"}), nil)
+		<-turn
+		equal(t, time.Since(began), turnMax/2*3)
+
+		turn = ls.join(head, lineName{key: "k"})
+		ls.join(older, lineName{key: "other"})
+		<-turn
+		equal(t, time.Since(began), turnMax/2*3)
+	})
+}
+
+func TestConflictInsideAScanHasTheLineOfItsRange(t *testing.T) {
+	for failed := range uint32(2) {
+		page := scanned(keyValue{Key: "seat/a", Version: 1})
+		scripted(t, []any{page, refusedAt(failed), page, done}, func(t *testing.T, db *Client, _ *script) {
+			hasLine := false
+			is(t, db.Transact(t.Context(), func(tx *Tx) error {
+				tx.Scan(Prefix("seat/"))
+				subject, _ := db.sender.lines.find("", tx.read.subjects())
+				hasLine = subject.NoOtherKeys != nil
+				return tx.Put("seat/b", nil)
+			}), nil)
+			equal(t, hasLine, true)
+		})
+	}
+}
+
+func TestWaitInALineEndsWithTheDeadlineTheContextOrTheClient(t *testing.T) {
+	for _, expected := range []error{ErrConflict, context.Canceled, ErrClosed} {
+		scripted(t, []any{versions(1)}, func(t *testing.T, db *Client, s *script) {
+			ctx, cancel := context.WithTimeout(t.Context(), turnMax/2)
+			defer cancel()
+			leave := occupy(db, lineName{key: "k"})
+			if end := map[error]func(){context.Canceled: cancel, ErrClosed: db.sender.close}[expected]; end != nil {
+				time.AfterFunc(time.Millisecond, end)
+			}
+
+			if err := is(t, db.Transact(ctx, rewrite), expected); expected == ErrConflict {
+				says(t, err, `key "k"; nothing was changed`)
+				equal(t, timeLeft(ctx), attemptMin)
+			}
+			leave()
+			equal(t, len(s.requests), 1)
+			equal(t, len(db.sender.lines.byName), 0)
+		})
+	}
+}
+
+func TestPanicEndsATurn(t *testing.T) {
+	scripted(t, []any{versions(1), refused, named("no_space")}, func(t *testing.T, db *Client, _ *script) {
+		defer func() {
+			is(t, recover().(error), ErrFull)
+			equal(t, len(db.sender.lines.byName), 0)
+		}()
+		db.Transact(t.Context(), func(tx *Tx) error { return tx.Put("k", must(tx.Get("k")).Value) })
+	})
+}
+
+func TestThirdRunDelaysWritesAndNeedsNoPermit(t *testing.T) {
+	page, read := scanned(), versions(1, 1)
+	answers := []any{read, page, refusedAt(1), read, page, refusedAt(0), named("invalid"), read, page, done}
+	scripted(t, answers, func(t *testing.T, db *Client, s *script) {
+		runs := 0
+		is(t, db.Transact(t.Context(), func(tx *Tx) error {
+			if runs++; runs == 3 {
+				db.sender.small = make(permits)
+			}
+			tx.GetMany([]string{"a", "b"})
+			tx.Scan(Prefix("range/"))
+			return tx.Put("c", nil)
+		}), nil)
+		equal(t, sent[batchGetRequest](s, 6), batchGetRequest{Keys: []string{"b", "a"}, DelayWrites: true})
+		equal(t, sent[batchGetRequest](s, 7).DelayWrites, false)
+	})
+}
+
+func TestOnlyTheLastLostKeysAreDelayed(t *testing.T) {
+	keys := withLatest(nil, "")
+	equal(t, keys, nil)
+	for i := range 40 {
+		keys = withLatest(withLatest(keys, "hot"), fmt.Sprint(i))
+	}
+	equal(t, fmt.Sprint(keys), "[25 26 27 28 29 30 31 32 33 34 35 36 37 38 hot 39]")
+}
