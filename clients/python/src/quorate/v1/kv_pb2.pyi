@@ -105,18 +105,20 @@ class GetResponse(_message.Message):
     def __init__(self, found: _Optional[_Union[Versioned, _Mapping]] = ..., answered: _Optional[_Union[Answered, _Mapping]] = ...) -> None: ...
 
 class BatchGetRequest(_message.Message):
-    __slots__ = ("keys", "read", "cluster_id", "keyspace", "freshness")
+    __slots__ = ("keys", "read", "cluster_id", "keyspace", "freshness", "delay_writes")
     KEYS_FIELD_NUMBER: _ClassVar[int]
     READ_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     FRESHNESS_FIELD_NUMBER: _ClassVar[int]
+    DELAY_WRITES_FIELD_NUMBER: _ClassVar[int]
     keys: _containers.RepeatedScalarFieldContainer[bytes]
     read: ReadKind
     cluster_id: bytes
     keyspace: str
     freshness: Freshness
-    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., read: _Optional[_Union[ReadKind, str]] = ..., cluster_id: _Optional[bytes] = ..., keyspace: _Optional[str] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ...) -> None: ...
+    delay_writes: bool
+    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., read: _Optional[_Union[ReadKind, str]] = ..., cluster_id: _Optional[bytes] = ..., keyspace: _Optional[str] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., delay_writes: bool = ...) -> None: ...
 
 class BatchGetItem(_message.Message):
     __slots__ = ("found",)
@@ -205,18 +207,22 @@ class DeleteRangeResponse(_message.Message):
     def __init__(self, version: _Optional[int] = ..., deleted: _Optional[int] = ..., resume_key: _Optional[bytes] = ..., answered: _Optional[_Union[Answered, _Mapping]] = ...) -> None: ...
 
 class Condition(_message.Message):
-    __slots__ = ("key", "version", "value", "exists", "no_other_keys")
+    __slots__ = ("key", "version", "value", "exists", "no_other_keys", "at_least", "at_most")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     EXISTS_FIELD_NUMBER: _ClassVar[int]
     NO_OTHER_KEYS_FIELD_NUMBER: _ClassVar[int]
+    AT_LEAST_FIELD_NUMBER: _ClassVar[int]
+    AT_MOST_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     version: int
     value: bytes
     exists: bool
     no_other_keys: KeyRange
-    def __init__(self, key: _Optional[bytes] = ..., version: _Optional[int] = ..., value: _Optional[bytes] = ..., exists: bool = ..., no_other_keys: _Optional[_Union[KeyRange, _Mapping]] = ...) -> None: ...
+    at_least: int
+    at_most: int
+    def __init__(self, key: _Optional[bytes] = ..., version: _Optional[int] = ..., value: _Optional[bytes] = ..., exists: bool = ..., no_other_keys: _Optional[_Union[KeyRange, _Mapping]] = ..., at_least: _Optional[int] = ..., at_most: _Optional[int] = ...) -> None: ...
 
 class Operation(_message.Message):
     __slots__ = ("put", "delete", "add", "put_with_ttl", "add_with_ttl")
