@@ -12,11 +12,12 @@ from quorate.errors import (
     Invalid,
     LockLost,
     LockTimeout,
+    OutOfBounds,
     QuorateError,
     Unavailable,
     UnknownOutcome,
 )
-from quorate.types import Delete, Entry, Event, History, Put, Reset, Resolved, Written
+from quorate.types import Delete, Entry, Event, History, Page, Put, Reset, Resolved, Written
 
 __version__ = "0.8.0"
 
@@ -36,6 +37,8 @@ __all__ = [
     "Lock",
     "LockLost",
     "LockTimeout",
+    "OutOfBounds",
+    "Page",
     "Put",
     "QuorateError",
     "Reset",

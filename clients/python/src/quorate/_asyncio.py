@@ -124,8 +124,7 @@ class Driver:
         """Forgets all that belongs to the event loop. Watches continue on new connections."""
         for stream in self._streams:
             stream.disown()
-        for turns in self._sender.turns.values():
-            turns.reset()
+        self._sender.forget_waiters()
         earlier, self._connections = self._connections, self._connections.successor()
         self._requests = Streams(self._transport, self._requests.connections.successor(), self._sender, _wake)
         self._loop, self._learning, self._streams, self._background = None, None, set(), set()

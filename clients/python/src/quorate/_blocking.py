@@ -90,8 +90,7 @@ class Driver:
             stream.disown()
         self._connections, self._streams = self._connections.successor(), WeakSet()
         self._requests = Streams(self._transport, self._connections, self._sender, _wake)
-        for turns in self._sender.turns.values():
-            turns.reset()
+        self._sender.forget_waiters()
 
     def _perform(self, effect: Effect) -> Any:
         match effect:

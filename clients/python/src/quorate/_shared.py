@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from uuid import UUID
 
 from quorate._rules import arguments
+from quorate._rules.bounds import bounds_of
 from quorate._rules.keys import Keys
 from quorate._rules.locks import Lease, LockRequest
 from quorate._rules.transactions import Run
@@ -53,9 +54,13 @@ class BaseTransaction(Generic[D]):
         """Deletes a key at the end of the transaction."""
         self._run.delete(key)
 
-    def add(self, key: Data, amount: int) -> None:
-        """Adds to a number at the end of the transaction. This causes no conflict unless the key is read."""
-        self._run.add(key, amount)
+    def add(self, key: Data, amount: int, *, at_least: int | None = None, at_most: int | None = None) -> None:
+        """Adds to a number at the end of the transaction. This causes no conflict unless the key is read.
+
+        If this sum would be below `at_least` or above `at_most`, the transaction raises `OutOfBounds`.
+        Add first to the key that most transactions change.
+        """
+        self._run.add(key, amount, bounds_of(at_least, at_most))
 
 
 class BaseLock(Generic[D]):

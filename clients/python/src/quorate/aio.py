@@ -21,8 +21,9 @@ from quorate._rules import arguments, locks, transactions
 from quorate._rules.history import read_history
 from quorate._rules.keys import Keys, conditions_of, read_mode
 from quorate._rules.many import PutMany
+from quorate._rules.pages import count_keys, read_page
 from quorate._rules.scans import Scan
-from quorate._rules.settings import settings_of
+from quorate._rules.settings import Settings, settings_of
 from quorate._rules.watches import Position, Watcher, watched_range
 from quorate._shared import BaseClient, BaseLock, BaseTransaction, call_transactional, lease_of
 from quorate._transport import Transport, sender_of
@@ -36,6 +37,7 @@ from quorate.errors import (
     Invalid,
     LockLost,
     LockTimeout,
+    OutOfBounds,
     QuorateError,
     Unavailable,
     UnknownOutcome,
@@ -48,6 +50,7 @@ from quorate.types import (
     Entry,
     Event,
     History,
+    Page,
     Pairs,
     Put,
     Reset,
@@ -75,6 +78,8 @@ __all__ = [
     "Lock",
     "LockLost",
     "LockTimeout",
+    "OutOfBounds",
+    "Page",
     "Put",
     "QuorateError",
     "Reset",
@@ -109,6 +114,10 @@ def connect(
     settings = settings_of(
         os.environ, endpoints, timeout, cluster, tls_dir, token, stream, tls_name, token_file
     )
+    return _client_of(settings)
+
+
+def _client_of(settings: Settings) -> Client:
     transport = Transport(settings)
     sender = sender_of(settings, transport)
     driver = Driver(transport, sender)
@@ -126,6 +135,7 @@ class Client(BaseClient[Driver]):
 
     async def close(self) -> None:
         """Closes the connections and ends the watches, also for the clients that share them."""
+        self._keys.sender.conflict_lines.close()
         await self._driver.close()
 
     async def get(self, key: Data, **consistency: Unpack[Consistency]) -> Entry | None:
@@ -150,6 +160,37 @@ class Client(BaseClient[Driver]):
         """Reads the keys with a prefix, or from `start` to before `end`. Each shard is read at one moment."""
         span = arguments.key_range(prefix, start, end)
         return self._entries(Scan(self._keys, span, read_mode(**consistency), limit, reverse, keys_only))
+
+    async def page(
+        self,
+        *,
+        prefix: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        limit: int = 100,
+        cursor: str | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        **consistency: Unpack[Consistency],
+    ) -> Page:
+        """Reads `limit` keys of a range. For the next page, repeat the call with the `cursor` of this one.
+
+        A cursor may come from an untrusted user: one that is damaged or leaves the range raises `Invalid`.
+        """
+        span, mode = arguments.key_range(prefix, start, end), read_mode(**consistency)
+        return await self._driver.run(read_page(self._keys, span, mode, limit, cursor, reverse, keys_only))
+
+    async def count(
+        self,
+        *,
+        prefix: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        **consistency: Unpack[Consistency],
+    ) -> int:
+        """The number of keys in a range. It reads all of them, without their values."""
+        span = arguments.key_range(prefix, start, end)
+        return await self._driver.run(count_keys(self._keys, span, read_mode(**consistency)))
 
     async def history(self, key: Data, *, limit: int | None = None) -> History:
         """Reads the versions of a key that the cluster still has, or the newest `limit` of them."""
@@ -200,19 +241,31 @@ class Client(BaseClient[Driver]):
         key: Data,
         amount: int,
         *,
+        at_least: int | None = None,
+        at_most: int | None = None,
         ttl: Time | None = None,
         request_id: UUID | str | None = None,
         holding: Lock | None = None,
         **conditions: Unpack[Conditions],
     ) -> int:
-        """Adds to a number and returns the sum. An absent key counts as 0. Only a new counter gets `ttl`."""
-        add = ops.add(key, amount, ttl=ttl)
+        """Adds to a number and returns the sum. An absent key counts as 0. Only a new counter gets `ttl`.
+
+        Raises `OutOfBounds` if the sum would be below `at_least` or above `at_most`.
+        """
+        add = ops.add(key, amount, ttl=ttl, at_least=at_least, at_most=at_most)
         steps = self._keys.add(add, conditions_of(key, **conditions), request_id, lease_of(holding))
         return await self._driver.run(steps)
 
+    async def renew(self, key: Data, ttl: Time | None = None) -> bool:
+        """Starts the time to live of a key again, keeps its value, and returns whether the key exists.
+
+        Without `ttl`, the key keeps the one with which it was stored. If it has none, nothing is changed.
+        """
+        return cast(bool, await self._driver.run(transactions.renew(self._keys, key, ttl)))
+
     async def write(
         self,
-        operations: Iterable[ops.Operation],
+        operations: Iterable[ops.Operation | ops.BoundedAdd],
         *,
         conditions: Iterable[ops.Condition] = (),
         request_id: UUID | str | None = None,

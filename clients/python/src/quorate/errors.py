@@ -30,19 +30,36 @@ class ConditionFailed(QuorateError):
     reason = "CONDITION_FAILED"
 
     def __init__(self, key: bytes, version: int, index: int) -> None:
-        actual = f"its version is {version}" if version else "it is absent"
-        subject = (
-            f"key {key!r} is not as expected" if key else f"the range of condition {index} has another key"
-        )
-        super().__init__(f"{subject}: {actual}; nothing was changed")
         self.key = key
         self.version = version
         self.index = index
         """The position of the first failed condition, from 0. Ranges are checked before keys."""
+        super().__init__(f"{self._cause()}; nothing was changed")
+
+    def _cause(self) -> str:
+        actual = f"its version is {self.version}" if self.version else "it is absent"
+        if self.key:
+            return f"key {self.key!r} is not as expected: {actual}"
+        return f"the range of condition {self.index} has another key: {actual}"
+
+
+class OutOfBounds(ConditionFailed):
+    """An addition to `key` would break its `at_least` or `at_most`, or the value is not a number.
+
+    The bounds of a write follow its conditions in `index`. After a transaction, only `key` has a meaning.
+    """
+
+    reason = "OUT_OF_BOUNDS"
+
+    def _cause(self) -> str:
+        return f"the sum for key {self.key!r} would be outside its bounds, or its value is not a number"
 
 
 class Conflict(QuorateError):
-    """Other writes changed the keys or ranges that a transaction read, in each run until its deadline."""
+    """Other writes changed the keys or ranges that a transaction read, in each run until its deadline.
+
+    It may have spent that time in a line, behind other transactions of its client.
+    """
 
     reason = "CONFLICT"
 

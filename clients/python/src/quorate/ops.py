@@ -1,10 +1,15 @@
 """Operations and conditions for `Client.write`."""
 
+from dataclasses import dataclass
+from typing import overload
+
 from quorate._rules import arguments
+from quorate._rules.bounds import bounds_of
 from quorate.types import Data, Time
 from quorate.v1.kv_pb2 import Condition, Operation
 
 __all__ = [
+    "BoundedAdd",
     "Condition",
     "Operation",
     "absent",
@@ -16,6 +21,14 @@ __all__ = [
     "present",
     "put",
 ]
+
+
+@dataclass(frozen=True, slots=True)
+class BoundedAdd:
+    """What `add` returns with a bound. `write` takes it like an `Operation`."""
+
+    operation: Operation
+    conditions: tuple[Condition, ...]
 
 
 def put(key: Data, value: Data, *, ttl: Time | None = None) -> Operation:
@@ -31,12 +44,42 @@ def delete(key: Data) -> Operation:
     return Operation(delete=Operation.Delete(key=arguments.key(key)))
 
 
-def add(key: Data, amount: int, *, ttl: Time | None = None) -> Operation:
-    """Adds to a number in decimal text. An absent key counts as 0. Only a new counter gets `ttl`."""
+@overload
+def add(key: Data, amount: int, *, ttl: Time | None = None) -> Operation: ...
+
+
+@overload
+def add(
+    key: Data,
+    amount: int,
+    *,
+    ttl: Time | None = None,
+    at_least: int | None = None,
+    at_most: int | None = None,
+) -> Operation | BoundedAdd: ...
+
+
+def add(
+    key: Data,
+    amount: int,
+    *,
+    ttl: Time | None = None,
+    at_least: int | None = None,
+    at_most: int | None = None,
+) -> Operation | BoundedAdd:
+    """Adds to a number in decimal text. An absent key counts as 0. Only a new counter gets `ttl`.
+
+    If the sum would be below `at_least` or above `at_most`, the write raises `OutOfBounds`.
+    """
     key, amount = arguments.key(key), arguments.amount(amount)
     if ttl is None:
-        return Operation(add=Operation.Add(key=key, amount=amount))
-    return Operation(add_with_ttl=Operation.AddWithTtl(key=key, amount=amount, ttl_s=arguments.ttl_s(ttl)))
+        operation = Operation(add=Operation.Add(key=key, amount=amount))
+    else:
+        ttl_s = arguments.ttl_s(ttl)
+        operation = Operation(add_with_ttl=Operation.AddWithTtl(key=key, amount=amount, ttl_s=ttl_s))
+    if (bounds := bounds_of(at_least, at_most)) is None:
+        return operation
+    return BoundedAdd(operation, tuple(bounds.before_adding(amount).conditions(key)))
 
 
 def has_version(key: Data, version: int) -> Condition:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import threading
@@ -18,7 +19,9 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from quorate._rules.settings import settings_of
+from quorate import aio
+from quorate._rules import arguments
+from quorate._rules.settings import Settings, settings_of
 from quorate.client import Client, _client_of
 from quorate.types import Time
 
@@ -49,15 +52,19 @@ class Cluster:
     """
 
     endpoints: str
-    """The addresses of all nodes, for `quorate.aio.connect` or `QUORATE_ENDPOINTS`."""
+    """The addresses of all nodes, for `QUORATE_ENDPOINTS` of another program."""
     nodes: list[Node]
 
     def __init__(self, nodes: int = 3) -> None:
         """Starts 1 to 9 nodes, and waits until they are ready."""
         self._lock = threading.Lock()
         self._unread_answers = 0
+        program = os.environ.get("QUORATE_BINARY") or "quorate"
+        # The test may change its directory or `PATH` before `split` runs the program again.
+        found = shutil.which(program)
+        self._program = program if found is None else os.path.abspath(found)
         with ExitStack() as stack:
-            self._process = stack.enter_context(_spawn(nodes))
+            self._process = stack.enter_context(_spawn(self._program, nodes))
             # Closing the input is not enough if the test has forked a child, which has a copy of it.
             stack.callback(self._process.terminate)
             description = self._read()
@@ -84,8 +91,17 @@ class Cluster:
 
     def connect(self, *, timeout: Time | None = 10) -> Client:
         """A new client. It ignores variables such as `QUORATE_TLS_DIR`, which belong to another cluster."""
-        settings = settings_of({}, self.endpoints, timeout, cluster=None, tls_dir=None, token=None)
-        return self._cleanup.enter_context(_client_of(settings))
+        return self._cleanup.enter_context(_client_of(self._settings(timeout)))
+
+    def connect_async(self, *, timeout: Time | None = 10) -> aio.Client:
+        """The same for asyncio. Use it in `async with`, because the cluster cannot close it."""
+        return aio._client_of(self._settings(timeout))
+
+    def split(self, key: str | bytes) -> None:
+        """Makes a shard begin at a key, unless one does. Turns merging off, so that the shards stay apart."""
+        at = arguments.key(key).hex()
+        self._run("placement", "set", "merge_bytes", "0")
+        self._run("shard", "split", "--hex", "--at", at)
 
     def leader(self, key: str | bytes, *, keyspace: str = "") -> str:
         """The name of the node that leads the shard of a key."""
@@ -120,6 +136,18 @@ class Cluster:
                 lines += [f"--- end of the log of {node.name}", *log[-_LOG_LINES_SHOWN:]]
         return "\n".join(lines)
 
+    def _settings(self, timeout: Time | None) -> Settings:
+        return settings_of({}, self.endpoints, timeout, cluster=None, tls_dir=None, token=None)
+
+    def _run(self, *words: str) -> None:
+        variables = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
+        command = [self._program, "--endpoints", self.endpoints, *words]
+        result = subprocess.run(
+            command, env=variables, stdin=subprocess.DEVNULL, capture_output=True, encoding="utf-8"
+        )
+        if result.returncode != 0:
+            raise ClusterError(f"quorate {' '.join(words)}: {result.stderr.strip()}")
+
     def _ask(self, *words: str | bytes) -> str:
         with self._lock:
             # `_read` reports why the program has ended.
@@ -143,8 +171,7 @@ class Cluster:
         return json.loads(line)
 
 
-def _spawn(nodes: int) -> subprocess.Popen[str]:
-    program = os.environ.get("QUORATE_BINARY") or "quorate"
+def _spawn(program: str, nodes: int) -> subprocess.Popen[str]:
     try:
         return subprocess.Popen(
             [program, "dev", "--temporary", "-o", "json", "--nodes", str(nodes)],

@@ -56,6 +56,16 @@ class Entry:
 
 
 @dataclass(frozen=True, slots=True)
+class Page:
+    """The result of `page`."""
+
+    entries: list[Entry]
+    """As many as the limit, unless the range ends. The last page can be empty."""
+    cursor: str | None
+    """For the next page; `None` after the last one. It is safe in a URL, and never expires."""
+
+
+@dataclass(frozen=True, slots=True)
 class Written:
     """The result of `write`."""
 

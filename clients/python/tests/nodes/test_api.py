@@ -9,6 +9,8 @@ import pytest
 
 import quorate
 from quorate import Delete, Entry, Put, Resolved, ops
+from quorate._rules.pages import _decode, _encode
+from quorate.v1.kv_pb2 import ScanResponse
 
 from .cluster import PATIENCE, free_addresses, wait_until
 
@@ -59,6 +61,46 @@ def test_additions_and_writes_of_several_shards(db, name):
     operations = [ops.add("q" + name, 3), ops.delete("i" + name), ops.add("a" + name, 1)]
     written = db.write(operations, conditions=[ops.present("i" + name)])
     assert written == quorate.Written(db.get("a" + name).version, 1, (3, -1))
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_pages_and_count_have_each_key_once(db, hashed, name, reverse):
+    keys = [f"{shard}{name}/{number}".encode() for shard in "aiq" for number in range(5)]
+    for space, span in [(db, {"start": "a", "end": "r"}), (db.keyspace(hashed), {"prefix": "i" + name})]:
+        space.put_many(dict.fromkeys(keys, "v"))
+        expected = [entry.key for entry in space.scan(**span, reverse=reverse)]
+        # Other tests have left keys too.
+        limit = len(expected) // 5 + 1
+        pages = [space.page(**span, limit=limit, reverse=reverse)]
+        while cursor := pages[-1].cursor:
+            assert len(pages[-1].entries) == limit
+            pages.append(space.page(**span, limit=limit, reverse=reverse, cursor=cursor))
+        paged = [entry.key for page in pages for entry in page.entries]
+        assert [key for key in paged if key in keys] == [key for key in expected if key in keys] != []
+        assert space.count(prefix="i" + name) == 5
+
+
+def test_cursor_of_another_prefix_reveals_no_key_in_a_hash_keyspace(db, hashed, name):
+    keys = db.keyspace(hashed)
+    keys.put_many({f"{name}/{owner}/{number}": owner for owner in "abc" for number in range(20)})
+    own = ScanResponse(resume={"start": f"{name}/b/".encode(), "end": f"{name}/b0".encode()})
+    for owner, reverse in [("a", False), ("c", True)]:
+        cursor = keys.page(prefix=f"{name}/{owner}/", limit=1, reverse=reverse).cursor
+        with pytest.raises(quorate.Invalid, match="cursor"):
+            keys.page(prefix=f"{name}/b/", cursor=cursor)
+        # Only the node can read `resume_key`.
+        own.resume_key = _decode(cursor).resume_key
+        page = keys.page(prefix=f"{name}/b/", cursor=_encode(own), reverse=reverse)
+        assert {entry.text for entry in page.entries} <= {"b"}
+
+
+def test_renewal_keeps_the_value(db, name):
+    assert not db.renew(name, 600)
+    version = db.put(name, "session", ttl=600)
+    assert db.renew(name)
+    renewed = db.get(name)
+    assert (renewed.text, renewed.ttl) == ("session", 600)
+    assert renewed.version > version
 
 
 def test_put_many_needs_one_write_for_each_shard(db, hashed, name):

@@ -1,12 +1,16 @@
 """`quorate.testing` in a project of its own."""
 
+import asyncio
 import os
 import subprocess
 import sys
 
+import grpc
 import pytest
 
 from quorate.testing import Cluster, ClusterError
+from quorate.v1.kv_pb2 import ScanRequest
+from quorate.v1.kv_pb2_grpc import KvStub
 
 from .cluster import PATIENCE
 
@@ -39,6 +43,21 @@ def test_pytest_loads_the_package_only_if_a_project_asks_for_it(tmp_path):
     assert "1 passed" in run_pytest(
         tmp_path, "import sys\ndef test_it(): assert 'quorate' not in sys.modules"
     )
+
+
+def test_split_and_connect_async_ignore_the_environment(monkeypatch):
+    async def write(cluster):
+        async with cluster.connect_async(timeout=PATIENCE) as db:
+            await db.put_many(dict.fromkeys("!kz", "v"))
+
+    with Cluster(nodes=1) as cluster:
+        monkeypatch.setenv("QUORATE_TLS_DIR", "of-another-cluster")
+        for key in (b"-\0\xff", "m", "m"):
+            cluster.split(key)
+        asyncio.run(write(cluster))
+        with grpc.insecure_channel(cluster.endpoints, [("grpc.enable_http_proxy", 0)]) as channel:
+            pages = list(KvStub(channel).Scan(ScanRequest(), timeout=PATIENCE))
+    assert [page.resume.start for page in pages] == [b"-\0\xff", b"m", b""]
 
 
 def test_a_failed_start_names_its_cause(monkeypatch):

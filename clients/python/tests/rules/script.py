@@ -145,7 +145,9 @@ class Script:
         self.time = 0.0
         self.jobs_max = self.cancelled_jobs = 0
         self.calls, self.opens, self.streams, self.sleeps = [], [], [], []
-        self.links, self.warnings = [], []
+        self.links, self.warnings, self.kept = [], [], []
+        self.delays, self.delay_answer = [], kv_pb2.BatchGetResponse()
+        """The requests with `delay_writes`, which are not among `calls`, and the answer to each."""
         self.random = random.Random(1)
         environment = Environment(
             lambda: self.time, self.wall_ms, self.random.randbytes, lambda: 1, self.warnings.append
@@ -190,6 +192,9 @@ class Script:
             case Connect(address):
                 self.links.append(ScriptedLink(address, self.time))
                 return self.links[-1]
+            case Call(request=kv_pb2.BatchGetRequest(delay_writes=True)):
+                self.delays.append(effect.request)
+                return self.delay_answer
             case Call(timeout=timeout):
                 self.calls.append(effect)
                 return self.answer(timeout) or failures.no_answer(effect.address, "deadline exceeded")

@@ -24,6 +24,9 @@ REFUSED = {
     "no time to live": lambda db: db.put("k", "v", ttl=0),
     "endless time to live": lambda db: db.put("k", "v", ttl=float("inf")),
     "large amount": lambda db: db.add("k", 2**63),
+    "crossed bounds": lambda db: db.transact(lambda txn: txn.add("k", 1, at_least=1, at_most=0)),
+    "empty page": lambda db: db.page(limit=0),
+    "renewal without time": lambda db: db.renew("k", 0),
     "negative version": lambda db: db.delete("k", if_version=-1),
     "id of another version": lambda db: db.put("k", "v", request_id=uuid4()),
     "two consistencies": lambda db: db.get("k", after=1, follower=True),
@@ -43,6 +46,8 @@ async def transaction_of_asyncio(txn):
 MISTYPED = {
     "number as value": lambda db: db.put("k", 5),
     "fraction as amount": lambda db: db.add("k", 1.5),
+    "fraction as bound": lambda db: db.add("k", 1, at_least=0.5),
+    "bytes as cursor": lambda db: db.page(cursor=b"AA"),
     "one key as keys": lambda db: db.get_many("key"),
     "misspelt condition": lambda db: db.put("k", "v", if_abesnt=True),
     "misspelt consistency": lambda db: db.get("k", folower=True),

@@ -33,7 +33,7 @@ def copy(txn, read):
     return value
 
 
-def test_reads_become_conditions_and_each_key_has_one_operation_in_key_order():
+def test_reads_become_conditions_and_each_key_has_one_operation():
     def function(txn, read):
         read("z", "y")
         txn.put("c", "old", None)
@@ -47,7 +47,7 @@ def test_reads_become_conditions_and_each_key_has_one_operation_in_key_order():
     run(script, function)
     write = script.requests[-1]
     assert list(write.conditions) == [ops.absent("y"), ops.has_version("z", 4)]
-    assert list(write.operations) == [ops.delete("a"), ops.add("b", 5), ops.put("c", "6", ttl=60)]
+    assert list(write.operations) == [ops.add("b", 5), ops.delete("a"), ops.put("c", "6", ttl=60)]
 
 
 def test_reads_see_own_changes_and_read_each_key_once():

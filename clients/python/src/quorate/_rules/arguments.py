@@ -54,8 +54,12 @@ def _integer(name: str, given: int, allowed: range) -> int:
     return given
 
 
+def number(name: str, given: int) -> int:
+    return _integer(name, given, NUMBERS)
+
+
 def amount(given: int) -> int:
-    return _integer("amount", given, NUMBERS)
+    return number("amount", given)
 
 
 def count(name: str, given: int) -> int:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from google.protobuf.message import DecodeError
 from google.rpc.status_pb2 import Status
 
+from quorate._rules.bounds import is_bound
 from quorate._rules.effects import Method
 from quorate.errors import Denied, Full, HistoryLost, Invalid, QuorateError, Unavailable
 from quorate.v1.error_pb2 import EFFECT_NONE, ErrorDetail
@@ -123,16 +124,27 @@ def of_method(address: str, method: Method, failure: Failure) -> Failure:
 
 
 def of_write(request: WriteRequest | DeleteRangeRequest, failure: Failure) -> Failure:
-    """Explains the refusal of an earlier release, which takes a range for a condition with an empty key."""
+    """Explains the refusal of an earlier release, which does not know a kind of condition."""
+    if not isinstance(request, WriteRequest):
+        return failure
+    if failure.subject == "conditions.must" and any(map(is_bound, request.conditions)):
+        return _unsupported(failure, "conditions.must", "bounds")
+    if _is_refusal_of_range(request, failure):
+        return _unsupported(failure, "conditions.no_other_keys", "conditions on ranges")
+    return failure
+
+
+def _is_refusal_of_range(request: WriteRequest, failure: Failure) -> bool:
+    """An earlier release takes a range for a condition with an empty key."""
     # The same field is refused for a key that is too long, and that limit depends on the keyspace.
-    is_empty_key = failure.subject == "conditions.key" and "at least 1 byte" in failure.message
-    if not is_empty_key or not isinstance(request, WriteRequest):
-        return failure
+    if failure.subject != "conditions.key" or "at least 1 byte" not in failure.message:
+        return False
     without_key = [condition for condition in request.conditions if not condition.key]
-    if not without_key or not all(condition.HasField("no_other_keys") for condition in without_key):
-        return failure
-    field = "conditions.no_other_keys"
-    reason = "a node of the cluster does not support conditions on ranges; upgrade all nodes"
+    return bool(without_key) and all(condition.HasField("no_other_keys") for condition in without_key)
+
+
+def _unsupported(failure: Failure, field: str, feature: str) -> Failure:
+    reason = f"a node of the cluster does not support {feature}; upgrade all nodes"
     return replace(failure, message=f"{field}: {reason}; nothing was changed", subject=field)
 
 

@@ -3,17 +3,18 @@
 import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
 from uuid import UUID
 
 from quorate import ops
 from quorate._rules import arguments
+from quorate._rules.bounds import is_bound
 from quorate._rules.effects import BATCH_GET, DELETE_RANGE, FOLLOW, GET, SCAN, WRITE, Steps
 from quorate._rules.ids import PendingWrite
 from quorate._rules.sender import Lane, Sender
-from quorate.errors import ConditionFailed, Invalid, LockLost, QuorateError, UnknownOutcome
+from quorate.errors import ConditionFailed, Invalid, LockLost, OutOfBounds, QuorateError, UnknownOutcome
 from quorate.types import Data, Entry, Time, Written
 from quorate.v1 import kv_pb2
 from quorate.v1.kv_pb2 import Answered, Condition, Freshness, KeyRange, Operation
@@ -114,7 +115,7 @@ class Keys:
     keyspace: str = ""
     session: Session | None = None
     lane: Lane | None = None
-    """For writes. `None`: the lane for their size."""
+    """For gets, scans and writes. `None`: the lane for their size."""
 
     def within(self, keyspace: str) -> "Keys":
         # In the protocol, an empty name means all keys of the cluster.
@@ -137,7 +138,7 @@ class Keys:
 
     def get(self, key: Data, mode: ReadMode = LINEARIZABLE) -> Steps[Entry | None]:
         request = kv_pb2.GetRequest(key=arguments.key(key), **self.read_fields(mode))
-        response = yield from self.sender.read(GET, request, self.deadline())
+        response = yield from self.sender.read(GET, request, self.deadline(), lane=self.lane)
         self.observe(response.answered, response.answered.as_of, mode)
         return _entry(request.key, response)
 
@@ -152,11 +153,17 @@ class Keys:
         request = kv_pb2.BatchGetRequest(keys=arguments.keys(keys), **self.read_fields(mode))
         if not request.keys:
             return [], 0
-        response = yield from self.sender.read(BATCH_GET, request, self.deadline())
+        response = yield from self.sender.read(BATCH_GET, request, self.deadline(), lane=self.lane)
         for answered in response.answered:
             self.observe(answered, answered.as_of, mode)
         entries = [_entry(key, item) for key, item in zip(request.keys, response.items, strict=True)]
         return entries, max((answered.as_of for answered in response.answered), default=0)
+
+    def delay_writes(self, keys: Iterable[bytes]) -> Steps[None]:
+        """Asks the nodes to delay the writes that change these keys without a read. This is only a hint."""
+        request = kv_pb2.BatchGetRequest(keys=keys, keyspace=self.keyspace, delay_writes=True)
+        with suppress(QuorateError):
+            yield from self.sender.read(BATCH_GET, request, self.deadline(), lane=self.lane)
 
     def now(self, keys: KeyRange) -> Steps[int]:
         """A timestamp at which the range has every write that was acknowledged before."""
@@ -175,7 +182,7 @@ class Keys:
 
     def write(
         self,
-        operations: Sequence[Operation],
+        operations: Sequence[Operation | ops.BoundedAdd],
         conditions: Sequence[Condition] = (),
         request_id: UUID | str | None = None,
         holding: Held | None = None,
@@ -188,8 +195,13 @@ class Keys:
             # A write with a given id may have been applied while the lock was held.
             if request_id is None:
                 holding.check()
+        plain = [each.operation if isinstance(each, ops.BoundedAdd) else each for each in operations]
+        # They come last, so that the conditions of the caller keep their indexes.
+        bounds = [
+            bound for each in operations if isinstance(each, ops.BoundedAdd) for bound in each.conditions
+        ]
         with self.resolvable(lambda known: self.write(operations, conditions, known, holding, result)):
-            return result((yield from self.send(operations, conditions, write, holding)))
+            return result((yield from self.send(plain, [*conditions, *bounds], write, holding)))
 
     def send(
         self,
@@ -211,7 +223,8 @@ class Keys:
         index = response.condition_failed.condition - len(held)
         if holding is not None and index < 0:
             raise holding.lose()
-        raise ConditionFailed(conditions[index].key, response.condition_failed.actual, index)
+        error = OutOfBounds if is_bound(conditions[index]) else ConditionFailed
+        raise error(conditions[index].key, response.condition_failed.actual, index)
 
     def put(
         self,
@@ -234,7 +247,7 @@ class Keys:
 
     def add(
         self,
-        add: Operation,
+        add: Operation | ops.BoundedAdd,
         conditions: list[Condition],
         request_id: UUID | str | None,
         holding: Held | None = None,

@@ -145,7 +145,8 @@ class Lease:
 
     def verify(self) -> Steps[None]:
         """Raises `LockLost` unless the key still has the value of this lease."""
-        entry = yield from self._keys.get(self._key)
+        # Many transactions can do this at once, and must not delay the renewals.
+        entry = yield from replace(self._keys, lane=None).get(self._key)
         if entry is None or entry.value != self._value:
             raise self.lose()
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from quorate import ops
 from quorate._rules import arguments
+from quorate._rules.conflict_lines import Subject
 from quorate.errors import Invalid
 from quorate.types import Entry
 from quorate.v1.kv_pb2 import KeyRange
@@ -91,6 +92,16 @@ class ReadSet:
     def single_keys(self) -> list[bytes]:
         """Those of them that no scan has covered."""
         return [key for key in self.named_keys() if not self._is_covered(key)]
+
+    def subjects(self) -> list[Subject]:
+        """All for which the run can compete with other transactions."""
+        ranges = [Subject(span.start, is_range=True) for span in self.ranges]
+        return [*map(Subject, self.single_keys()), *ranges]
+
+    def subject_of(self, key: bytes) -> Subject:
+        """The first key of a queue differs from run to run, so a range stands for its keys."""
+        covering = (Subject(span.start, is_range=True) for span in self.ranges if key in span)
+        return next(covering, Subject(key))
 
     def count_in(self, span: Span) -> int:
         return sum(key in span for key in self.named_keys())

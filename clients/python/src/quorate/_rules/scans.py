@@ -15,7 +15,14 @@ class Scan:
     """The unread rest of a range."""
 
     def __init__(
-        self, keys: Keys, span: KeyRange, mode: ReadMode, limit: int | None, reverse: bool, keys_only: bool
+        self,
+        keys: Keys,
+        span: KeyRange,
+        mode: ReadMode,
+        limit: int | None,
+        reverse: bool,
+        keys_only: bool,
+        resume_key: bytes = b"",
     ) -> None:
         self._keys = keys
         self._mode = mode
@@ -25,6 +32,8 @@ class Scan:
         self._rest = ScanRequest(
             range=span, reverse=reverse, keys_only=keys_only, limit_bytes=PAGE_BYTES, one_cut=True
         )
+        self._rest.resume_key = resume_key
+        self._has_rest = True
         self.is_complete = self._left == 0
         self.is_unordered = False
         """Whether a page has come from a hash keyspace."""
@@ -35,7 +44,9 @@ class Scan:
         """The next keys. A page can be empty although the scan is not complete."""
         request = ScanRequest(limit=min(self._left, PAGE_KEYS), **self._keys.read_fields(self._mode))
         request.MergeFrom(self._rest)
-        pages = yield from self._keys.sender.read(SCAN, request, self._keys.deadline(), self._pin)
+        pages = yield from self._keys.sender.read(
+            SCAN, request, self._keys.deadline(), self._pin, self._keys.lane
+        )
         self.timestamps = [page.as_of for page in pages]
         for page in pages:
             self._keys.observe(page.answered, page.as_of, self._mode)
@@ -43,10 +54,18 @@ class Scan:
         items = (item for page in pages for item in page.items)
         return [Entry(item.key, item.value, item.version, item.ttl_s or None) for item in items]
 
+    def position(self) -> ScanResponse | None:
+        """Where another scan can continue, with a new snapshot. `None` at the end of the range."""
+        if not self._has_rest:
+            return None
+        rest = self._rest
+        return ScanResponse(resume=rest.range, unordered=self.is_unordered, resume_key=rest.resume_key)
+
     def _continue_after(self, page: ScanResponse) -> None:
         self._left -= len(page.items)
         self.is_unordered |= page.unordered
-        self.is_complete = self._left <= 0 or not page.HasField("resume")
+        self._has_rest = page.HasField("resume")
+        self.is_complete = self._left <= 0 or not self._has_rest
         self._rest.range.CopyFrom(page.resume)
         self._rest.as_of = page.resume_as_of
         self._rest.border = page.resume_border

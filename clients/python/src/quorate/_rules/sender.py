@@ -12,6 +12,7 @@ from typing import Any, TypeAlias, TypeVar
 from google.protobuf.empty_pb2 import Empty
 
 from quorate._rules import retries
+from quorate._rules.conflict_lines import ConflictLines
 from quorate._rules.effects import HEALTH, SERVING, STATUS, Call, Environment, Method, Sleep, Steps, Wait
 from quorate._rules.failures import NO_TURN, Failure, of_method, of_write
 from quorate._rules.ids import PendingWrite, RequestIds
@@ -51,6 +52,8 @@ class Lane(Enum):
     LOCKS = auto()
     WATCHES = auto()
     """Only while they begin."""
+    DELAYING = auto()
+    """Runs of transactions for which a node delays other writes. Those writes can fill their own lane."""
 
 
 @dataclass
@@ -81,13 +84,25 @@ class Sender:
         self.environment = environment
         self.ids = RequestIds(environment)
         self.turns = {lane: Turns() for lane in Lane}
+        self.conflict_lines = ConflictLines(environment.now)
         self._lines = retries.Lines()
         self._searcher = Searcher(routes, environment)
         self._next_idle_round_at = -math.inf
         self._maybe_reread_token = maybe_reread_token
 
+    def forget_waiters(self) -> None:
+        """For a child process or a new event loop, which lacks the threads or tasks that have turns."""
+        for turns in self.turns.values():
+            turns.reset()
+        self.conflict_lines.reset()
+
     def read(
-        self, method: Method, request: Any, deadline: float, pin: ClusterPin | None = None
+        self,
+        method: Method,
+        request: Any,
+        deadline: float,
+        pin: ClusterPin | None = None,
+        lane: Lane | None = None,
     ) -> Steps[Any]:
         """The pages of one read share a `pin`."""
         size = request.ByteSize()
@@ -99,7 +114,7 @@ class Sender:
 
             return send() if pin is None else pin.attempt(address, send)
 
-        outcome = yield from self.repeat(attempt, deadline, None, size)
+        outcome = yield from self.repeat(attempt, deadline, lane, size)
         if isinstance(outcome, Failure):
             raise outcome.error()
         return outcome

@@ -1,26 +1,38 @@
 """Transactions: a function reads keys and changes them, as if no other write happened in between.
 
 A transaction takes no locks. The versions that it has read, and the ranges that it has scanned, become the
-conditions of one write. If one of them is no longer current, the function runs again.
+conditions of one write. If one of them is no longer current, the function runs again, when it has its
+turn in a line of `conflict_lines`.
 """
 
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from quorate import ops
 from quorate._rules import arguments, turns
+from quorate._rules.bounds import Bounds
+from quorate._rules.conflict_lines import Subject
 from quorate._rules.effects import Invoke, Sleep, Steps, Wait
 from quorate._rules.ids import PendingWrite
-from quorate._rules.keys import LINEARIZABLE, Keys, read_mode
+from quorate._rules.keys import LINEARIZABLE, Keys, ReadMode, read_mode
 from quorate._rules.locks import Lease
 from quorate._rules.read_set import ReadSet, Span, span_of
 from quorate._rules.retries import doubled
 from quorate._rules.scans import Scan
-from quorate.errors import ConditionFailed, Conflict, HistoryLost, Invalid, QuorateError, UnknownOutcome
+from quorate._rules.sender import Lane
+from quorate.errors import (
+    ConditionFailed,
+    Conflict,
+    HistoryLost,
+    Invalid,
+    OutOfBounds,
+    QuorateError,
+    UnknownOutcome,
+)
 from quorate.types import Data, Entry, Time
 from quorate.v1.kv_pb2 import KeyRange
 
@@ -37,6 +49,10 @@ STARVING_LEFT = 3.0
 PAUSE_STARVING = 0.001
 # A request that begins just before the deadline still gets this time, or its outcome would often be unknown.
 REQUEST_TIME_MIN = 1.0
+# After so many conflicts, a run delays the writes that change its keys without a read. They never lose.
+CONFLICTS_BEFORE_DELAY = 2
+# Full: the key of the earliest conflict is forgotten.
+LOST_KEYS_MAX = 16
 
 
 @dataclass(frozen=True)
@@ -55,7 +71,11 @@ class _Add:
 class _Outdated:
     """Another write has changed a key or range since the run read it. Nothing was changed."""
 
-    subject: str
+    description: str
+    subject: Subject | None = None
+    """Names the line to join."""
+    key: bytes | None = None
+    """The changed key, if it is known."""
 
 
 @dataclass(frozen=True)
@@ -65,6 +85,7 @@ class _Commit:
     operations: list[ops.Operation]
     conditions: list[ops.Condition]
     returned: Any
+    read: ReadSet
 
 
 class Run:
@@ -76,6 +97,8 @@ class Run:
         self._lease = lease
         self._read = ReadSet()
         self._changes: dict[bytes, _Replace | _Add] = {}
+        self._bounds: dict[bytes, Bounds] = {}
+        """Those of the stored numbers. They stay if the function later replaces the key."""
         self._has_failed_read = False
         self._has_ended = False
 
@@ -122,21 +145,29 @@ class Run:
         self._check_running()
         self._changes[arguments.key(key)] = _Replace(None)
 
-    def add(self, key: Data, amount: int) -> None:
+    def add(self, key: Data, amount: int, bounds: Bounds | None = None) -> None:
         self._check_running()
         key, amount = arguments.key(key), arguments.amount(amount)
         match self._changes.get(key, _Add(0)):
             case _Add(earlier):
-                self._changes[key] = _Add(_checked(key, earlier + amount))
+                total = _checked(key, earlier + amount)
+                if bounds is not None:
+                    stored = bounds.before_adding(total)
+                    self._bounds[key] = stored.intersection(self._bounds.get(key, stored))
+                self._changes[key] = _Add(total)
             case _Replace(value, ttl_s):
+                if bounds is not None and (
+                    (number := _number(value)) is None or number + amount not in bounds
+                ):
+                    raise OutOfBounds(key, 0, 0)
                 self._changes[key] = _Replace(_sum(key, value, amount), ttl_s)
 
-    def execute(self, function: Callable[["Run"], Any]) -> Steps[_Commit | _Outdated]:
+    def execute(self, function: Callable[["Run"], Steps[Any]]) -> Steps[_Commit | _Outdated]:
         """Calls the function. A commit without operations needs no write."""
         if self._lease is not None:
             self._lease.check()
         try:
-            returned = yield Invoke(lambda: function(self))
+            returned = yield from function(self)
         except Exception as error:
             # An outdated value may have caused the exception.
             is_final = self._has_failed_read or isinstance(error, UnknownOutcome)
@@ -150,36 +181,29 @@ class Run:
         outdated = yield from self._find_outdated()
         if self._lease is not None:
             yield from self._lease.verify()
-        return outdated or _Commit([], [], returned)
+        return outdated or _Commit([], [], returned, self._read)
 
     def _commit(self, returned: Any) -> _Commit:
-        # Sorted, so that competing transactions begin in the same shard and one of them succeeds.
-        operations = [_operation(key, self._changes[key]) for key in sorted(self._changes)]
-        return _Commit(operations, self._read.conditions(), returned)
+        operations = [_operation(key, self._changes[key]) for key in self._changed_keys()]
+        bounds = [bound for key in sorted(self._bounds) for bound in self._bounds[key].conditions(key)]
+        return _Commit(operations, self._read.conditions() + bounds, returned, self._read)
+
+    def _changed_keys(self) -> list[bytes]:
+        """A write begins in the shard of its first key, where additions without a read do not wait.
+
+        The other keys are sorted, so that competing transactions begin in the same shard and one succeeds.
+        """
+        added = (key for key, change in self._changes.items() if isinstance(change, _Add))
+        first = next((key for key in added if not self._read.has(key)), None)
+        return sorted(self._changes, key=lambda key: (key != first, key))
 
     def _find_outdated(self) -> Steps[_Outdated | None]:
         """Reads everything again. One consistent snapshot needs no check."""
         if self._read.snapshots <= 1:
             return None
-        try:
-            key = self._read.first_outdated((yield from self._read_again()))
-        except HistoryLost:
-            # All shards were idle for so long that the next write has ended the history of that timestamp.
-            return _Outdated("a shard")
-        return None if key is None else _Outdated(f"key {key!r}")
-
-    def _read_again(self) -> Steps[list[Entry]]:
-        """The existing keys among all that was read. Ends early in a range that has more keys than before."""
         # A read of keys is atomic, but a scan reads each shard at another moment unless it has a timestamp.
         mode = read_mode(at=self._read.newest) if self._read.ranges else LINEARIZABLE
-        found = yield from self._in_time().get_many(self._read.single_keys(), mode)
-        current = [entry for entry in found if entry is not None]
-        for span in self._read.ranges:
-            limit = self._read.count_in(span) + 1
-            scan = Scan(self._in_time(), span.message(), mode, limit, reverse=False, keys_only=True)
-            while not scan.is_complete:
-                current += yield from scan.next_page()
-        return current
+        return (yield from _find_change(self._keys, self._deadline, self._read, mode))
 
     def _read_range(self, gap: Span, limit: int, reverse: bool) -> Steps[None]:
         scan = Scan(self._in_time(), gap.message(), LINEARIZABLE, limit, reverse, keys_only=False)
@@ -211,7 +235,7 @@ class Run:
         return pairs
 
     def _in_time(self) -> Keys:
-        return self._keys.until(self._deadline, least=REQUEST_TIME_MIN)
+        return _in_time(self._keys, self._deadline)
 
     def _is_known(self, key: bytes) -> bool:
         return self._read.has(key) or isinstance(self._changes.get(key), _Replace)
@@ -232,41 +256,133 @@ def transact(keys: Keys, function: Callable[[Run], Any], lease: Lease | None) ->
     """Runs the function until what it has read is current when its changes are applied."""
     if lease is not None:
         lease.check_keyspace(keys.keyspace)
-    return _Runs(keys, function, lease).repeat()
+
+    def invoke(run: Run) -> Steps[Any]:
+        return (yield Invoke(lambda: function(run)))
+
+    return _Runs(keys, invoke, lease).repeat()
+
+
+def renew(keys: Keys, given: Data, ttl: Time | None) -> Steps[Any]:
+    """Stores the value of a key again. As a transaction, it waits in line with concurrent renewals."""
+    key = arguments.key(given)
+    given_ttl_s = None if ttl is None else arguments.ttl_s(ttl)
+
+    def store_again(run: Run) -> Steps[bool]:
+        [value] = yield from run.get_many([key])
+        if value is not None and (ttl_s := given_ttl_s or (yield from run.ttl(key))):
+            run.put(key, value, ttl_s)
+        return value is not None
+
+    return _Runs(keys, store_again, None).repeat()
+
+
+class _Losses:
+    """The conflicts of one transaction."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._keys: list[bytes] = []
+
+    def note(self, outdated: _Outdated) -> None:
+        self.count += 1
+        if outdated.key is not None:
+            others = [key for key in self._keys if key != outdated.key]
+            self._keys = [*others, outdated.key][-LOST_KEYS_MAX:]
+
+    def keys_to_delay(self) -> list[bytes]:
+        return self._keys if self.count >= CONFLICTS_BEFORE_DELAY else []
 
 
 class _Runs:
     """All runs of one transaction, also those of `resolve`. At most one of their commits is applied."""
 
-    def __init__(self, keys: Keys, function: Callable[[Run], Any], lease: Lease | None) -> None:
+    def __init__(self, keys: Keys, function: Callable[[Run], Steps[Any]], lease: Lease | None) -> None:
         self._keys = keys
         self._function = function
         self._lease = lease
+        self._now = keys.sender.environment.now
+        self._lines = keys.sender.conflict_lines
+        self._ticket = self._lines.new_ticket(keys.keyspace)
         self._uncertain: tuple[_Commit, PendingWrite] | None = None
         """The commit that may have been applied. The function does not run again while there is one."""
         self._applied: _Commit | None = None
+        self._refusal: OutOfBounds | None = None
+        """The failed bound that has ended the transaction. A further `resolve` must not apply it."""
         self._resolvers = turns.Turns()
 
     def repeat(self) -> Steps[Any]:
-        keys, deadline, runs = self._keys, self._keys.deadline(), 0
-        while True:
-            run, began = Run(keys, deadline, self._lease), keys.sender.environment.now()
-            outcome = yield from run.execute(self._function)
-            if isinstance(outcome, _Commit) and outcome.operations:
-                in_time = keys.until(deadline, least=REQUEST_TIME_MIN)
-                outcome = yield from self._apply(in_time, outcome, PendingWrite(keys.sender.ids, None))
-            if isinstance(outcome, _Commit):
-                self._applied = outcome
-                return outcome.returned
-            runs += 1
-            took, left = keys.sender.environment.now() - began, keys.sender.time_left(deadline)
-            pause = pause_after(runs, took, run.has_scanned, left, keys.sender.environment.jitter())
-            if pause >= left:
-                message = f"another write changed {outcome.subject} during the last of {runs} runs"
-                raise Conflict(f"{message}; nothing was changed, retry")
-            yield Sleep(pause)
+        deadline, losses = self._keys.deadline(), _Losses()
+        try:
+            while True:
+                keys = yield from self._maybe_delay_writes(losses, deadline)
+                run, began = Run(keys, deadline, self._lease), self._now()
+                outcome = yield from run.execute(self._function)
+                if isinstance(outcome, _Commit) and outcome.operations:
+                    if subject := self._maybe_join_line(outcome.read):
+                        yield from self._wait_in_line(str(subject), deadline)
+                        continue
+                    write = PendingWrite(keys.sender.ids, None)
+                    outcome = yield from self._apply(keys, deadline, outcome, write)
+                if isinstance(outcome, _Commit):
+                    self._applied = outcome
+                    return outcome.returned
+                losses.note(outcome)
+                yield from self._give_way(outcome, losses.count, self._now() - began, run, deadline)
+        finally:
+            self._lines.leave(self._ticket)
 
-    def _apply(self, keys: Keys, commit: _Commit, write: PendingWrite) -> Steps[_Commit | _Outdated]:
+    def _maybe_delay_writes(self, losses: _Losses, deadline: float) -> Steps[Keys]:
+        """Returns the keys for the requests of the next run."""
+        if not (lost := losses.keys_to_delay()):
+            return self._keys
+        keys = replace(self._keys, lane=Lane.DELAYING)
+        yield from _in_time(keys, deadline).delay_writes(lost)
+        return keys
+
+    def _maybe_join_line(self, read: ReadSet) -> Subject | None:
+        """New runs would always beat the head of a line. One with a turn commits, or it could never end."""
+        if self._ticket.turn.is_granted or self._lines.is_empty:
+            return None
+        return self._lines.maybe_join(self._ticket, read.subjects())
+
+    def _give_way(
+        self, outdated: _Outdated, runs: int, took: float, run: Run, deadline: float
+    ) -> Steps[None]:
+        """Waits after a conflict: for the turn in a line, or else for the writes of other clients."""
+        if outdated.subject is None:
+            self._lines.leave(self._ticket)
+        elif not self._lines.join(self._ticket, outdated.subject):
+            yield from self._wait_in_line(outdated.description, deadline)
+            return
+        left = self._keys.sender.time_left(deadline)
+        pause = pause_after(runs, took, run.has_scanned, left, self._keys.sender.environment.jitter())
+        if pause >= left:
+            message = f"another write changed {outdated.description} during the last of {runs} runs"
+            raise Conflict(f"{message}; nothing was changed, retry")
+        yield Sleep(pause)
+
+    def _wait_in_line(self, description: str, deadline: float) -> Steps[None]:
+        if not (yield from self._lines.wait(self._ticket, deadline)):
+            message = f"other transactions of this client competed for {description} until the deadline"
+            raise Conflict(f"{message}; nothing was changed, retry")
+
+    def _apply(
+        self, keys: Keys, deadline: float, commit: _Commit, write: PendingWrite
+    ) -> Steps[_Commit | _Outdated]:
+        try:
+            yield from self._send(_in_time(keys, deadline), commit, write)
+        except OutOfBounds as error:
+            # An outdated value, such as a price, may have decided on the amount.
+            if outdated := (yield from _find_change(keys, deadline, commit.read, LINEARIZABLE)):
+                return outdated
+            self._refusal = error
+            raise
+        except ConditionFailed as error:
+            return _outdated_by(commit.conditions[error.index], commit.read)
+        return commit
+
+    def _send(self, keys: Keys, commit: _Commit, write: PendingWrite) -> Steps[None]:
         # Noted first, because the caller can be cancelled.
         self._uncertain = commit, write
         try:
@@ -275,11 +391,8 @@ class _Runs:
         except QuorateError as error:
             if not isinstance(error, UnknownOutcome):
                 self._uncertain = None
-            if isinstance(error, ConditionFailed):
-                return _Outdated(_subject(commit.conditions[error.index]))
             raise
         self._applied, self._uncertain = commit, None
-        return commit
 
     def _resolve(self) -> Steps[Any]:
         # One call at a time, or two of them could both run the function again.
@@ -289,7 +402,10 @@ class _Runs:
                 yield Wait(turn, math.inf)
             if self._uncertain is not None:
                 commit, write = self._uncertain
-                yield from self._apply(self._keys, commit, PendingWrite(self._keys.sender.ids, write.id))
+                again = PendingWrite(self._keys.sender.ids, write.id)
+                yield from self._apply(self._keys, self._keys.deadline(), commit, again)
+            if self._refusal is not None:
+                raise self._refusal
             return (yield from self.repeat()) if self._applied is None else self._applied.returned
         finally:
             self._resolvers.end(turn)
@@ -311,8 +427,40 @@ def pause_after(runs: int, took: float, has_scanned: bool, left: float, jitter: 
     return max(long * (1 - jitter / 2), doubled(PAUSE_FIRST, PAUSE_QUICK_MAX, runs, jitter))
 
 
-def _subject(condition: ops.Condition) -> str:
-    return f"key {condition.key!r}" if condition.key else str(span_of(condition.no_other_keys))
+def _in_time(keys: Keys, deadline: float) -> Keys:
+    return keys.until(deadline, least=REQUEST_TIME_MIN)
+
+
+def _find_change(keys: Keys, deadline: float, read: ReadSet, mode: ReadMode) -> Steps[_Outdated | None]:
+    try:
+        key = read.first_outdated((yield from _read_again(keys, deadline, read, mode)))
+    except HistoryLost:
+        # All shards were idle for so long that the next write has ended the history of that timestamp.
+        return _Outdated("a shard")
+    return None if key is None else _outdated_key(key, read)
+
+
+def _read_again(keys: Keys, deadline: float, read: ReadSet, mode: ReadMode) -> Steps[list[Entry]]:
+    """The existing keys among all that was read. Ends early in a range that has more keys than before."""
+    found = yield from _in_time(keys, deadline).get_many(read.single_keys(), mode)
+    current = [entry for entry in found if entry is not None]
+    for span in read.ranges:
+        limit = read.count_in(span) + 1
+        scan = Scan(_in_time(keys, deadline), span.message(), mode, limit, reverse=False, keys_only=True)
+        while not scan.is_complete:
+            current += yield from scan.next_page()
+    return current
+
+
+def _outdated_by(failed: ops.Condition, read: ReadSet) -> _Outdated:
+    if failed.key:
+        return _outdated_key(failed.key, read)
+    span = span_of(failed.no_other_keys)
+    return _Outdated(str(span), Subject(span.start, is_range=True))
+
+
+def _outdated_key(key: bytes, read: ReadSet) -> _Outdated:
+    return _Outdated(f"key {key!r}", read.subject_of(key), key)
 
 
 def _operation(key: bytes, change: _Replace | _Add) -> ops.Operation:
@@ -321,10 +469,16 @@ def _operation(key: bytes, change: _Replace | _Add) -> ops.Operation:
     return ops.delete(key) if change.value is None else ops.put(key, change.value, ttl=change.ttl_s)
 
 
-def _sum(key: bytes, value: bytes | None, amount: int) -> bytes:
-    """Adds as a node does, which accepts less than `int`."""
+def _number(value: bytes | None) -> int | None:
+    """Reads a number as a node does, which accepts less than `int`. An absent key counts as 0."""
     digits = re.fullmatch(rb"([+-]?)0*([0-9]{1,19})", b"0" if value is None else value)
     if digits is None or (number := int(digits[1] + digits[2])) not in arguments.NUMBERS:
+        return None
+    return number
+
+
+def _sum(key: bytes, value: bytes | None, amount: int) -> bytes:
+    if (number := _number(value)) is None:
         raise _no_sum(key, "its value is not a whole number of 64 bits")
     return b"%d" % _checked(key, number + amount)
 
