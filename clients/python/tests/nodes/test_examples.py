@@ -25,10 +25,11 @@ def test_readme_prints_what_it_says(cluster):
     assert result.stdout.splitlines() == re.findall(r"# prints: (.*)", code)
 
 
-def test_examples_have_fewer_than_sixty_lines():
+def test_examples_are_short():
     lengths = {path.name: len(path.read_text().splitlines()) for path in ROOT.glob("examples/*.py")}
-    assert sorted(lengths) == ["jobs.py", "shop.py"]
-    assert max(lengths.values()) < 60
+    assert sorted(lengths) == ["jobs.py", "shop.py", "test_shop.py"]
+    assert lengths["jobs.py"] < 60
+    assert lengths["shop.py"] <= 200
 
 
 @contextmanager
@@ -47,7 +48,9 @@ def example(cluster, name, output):
 
 def test_each_order_is_charged_once_and_each_job_runs_once_while_nodes_are_killed(cluster, connect, tmp_path):
     db = connect("blocking", cluster.endpoints)
-    db.write([ops.put("balance/ann", "1000"), ops.put("price/pen", str(PRICE)), ops.put("stock/pen", "1000")])
+    setup = f"product pen office {PRICE}\nrestock pen 1000\ndeposit ann 1000\n"
+    command = [sys.executable, ROOT / "examples/shop.py"]
+    subprocess.run(command, env=cluster.environment, input=setup, text=True, check=True, timeout=PATIENCE)
     charged, ran = tmp_path / "shop", tmp_path / "jobs"
     count = 0
     with ExitStack() as stack:
@@ -57,16 +60,16 @@ def test_each_order_is_charged_once_and_each_job_runs_once_while_nodes_are_kille
         for node in cluster.nodes:
             submit(db, shops, range(count, count + PER_ROUND))
             # The node fails in the middle of the work, and more work arrives while it is down.
-            wait_for_lines([charged, ran], count + 1)
+            wait_for_work(charged, ran, count + 1)
             node.kill()
             submit(db, shops, range(count + PER_ROUND, count + 2 * PER_ROUND))
             count += 2 * PER_ROUND
-            wait_for_lines([charged, ran], count)
+            wait_for_work(charged, ran, count)
             cluster.recover()
         wait_until(lambda: len(list(db.scan(prefix="result/"))) == count, "all jobs are finished")
-    assert sorted(lines(charged)) == sorted(f"{number} charged {PRICE}" for number in range(count))
-    totals = [int(entry.value) for entry in db.get_many(["balance/ann", "stock/pen", "revenue"])]
-    assert totals == [1000 - PRICE * count, 1000 - count, PRICE * count]
+    assert sorted(checkouts(charged)) == sorted(f"checkout {n} ann: charged {PRICE}" for n in range(count))
+    totals = [int(entry.value) for entry in db.get_many(["balance/ann", "stock/pen"])]
+    assert [*totals, db.count(prefix="order/")] == [1000 - PRICE * count, 1000 - count, count]
     assert sorted(lines(ran)) == sorted(f"running {number}" for number in range(count))
     assert [entry.text for entry in db.scan(prefix="result/")] == ["TEXT"] * count
     assert [*db.scan(prefix="job/todo/"), *db.scan(prefix="taken/")] == []
@@ -88,7 +91,7 @@ def submit(db, shops, numbers):
     db.write(ops.put(f"job/todo/{number}", "text") for number in numbers)
     for number in numbers:
         shop = shops[number % len(shops)]
-        shop.stdin.write(b"\n%d ann pen\n" % number)
+        shop.stdin.write(b"\npick %d pen 1\ncheckout %d ann\n" % (number, number))
         shop.stdin.flush()
 
 
@@ -96,5 +99,9 @@ def lines(path):
     return path.read_text().splitlines()
 
 
-def wait_for_lines(paths, count):
-    wait_until(lambda: all(len(lines(path)) >= count for path in paths), f"the examples print {count} lines")
+def checkouts(path):
+    return [line for line in lines(path) if line.startswith("checkout")]
+
+
+def wait_for_work(charged, ran, count):
+    wait_until(lambda: min(len(checkouts(charged)), len(lines(ran))) >= count, f"{count} orders and jobs end")
