@@ -57,7 +57,11 @@ class Rival:
 
 
 def change(*keys):
-    return lambda txn: ([txn.get(key) for key in keys], txn.run.put("z", "v", None))
+    return lambda txn: [txn.run.put(key, txn.get(key), None) for key in keys]
+
+
+def read_price(txn):
+    txn.run.add("stock", -int(txn.get("a")))
 
 
 @pytest.fixture
@@ -69,12 +73,20 @@ def states(*rivals):
     return [rival.state for rival in rivals]
 
 
-def test_losers_run_again_one_at_a_time_and_the_oldest_first(script):
-    old, middle, new = Rival(script), Rival(script), Rival(script)
-    assert [new.lose(), middle.lose(), old.lose()] == ["pauses", "waits", "waits"]
-    assert [new.proceed(), new.win(), *states(old, middle)] == ["commits", "ended", "woken", "waits"]
-    assert [old.proceed(), old.win(), middle.proceed(), middle.win()] == ["commits", "ended"] * 2
-    assert script.keys.sender.conflict_lines.is_empty
+def test_crowd_sends_two_commits_and_then_runs_one_at_a_time_with_the_oldest_first(script):
+    first, second, third, fourth = (Rival(script) for _ in range(4))
+    assert states(first, second, third, fourth) == ["commits", "commits", "waits", "waits"]
+    assert [first.lose(), second.win(), *states(first, third)] == ["waits", "ended", "woken", "waits"]
+    for rival in (first, third, fourth):
+        assert [rival.state, rival.proceed(), rival.win()] == ["woken", "commits", "ended"]
+    assert states(Rival(script), Rival(script)) == ["commits", "commits"]
+
+
+def test_readers_of_a_changed_key_form_a_line_only_after_their_second_conflict(script):
+    first, second = Rival(script, read_price), Rival(script, read_price)
+    assert [first.lose(), second.lose()] == ["pauses", "pauses"]
+    assert [first.proceed(), second.proceed()] == ["commits", "commits"]
+    assert [first.lose(), second.lose()] == ["pauses", "waits"]
 
 
 def with_line(script):
@@ -84,12 +96,13 @@ def with_line(script):
     return head
 
 
-def test_new_run_joins_a_line_of_its_keyspace_only_if_it_has_read_the_key_and_has_changes(script):
+def test_new_run_joins_a_line_of_its_keyspace_only_if_it_has_read_and_changed_the_key(script):
     with_line(script)
     assert Rival(script, change("0", "a"), script.keys.with_timeout(5)).state == "waits"
     assert Rival(script, change("b")).state == "commits"
     assert Rival(script, keys=script.keys.within("other")).state == "commits"
     assert Rival(script, lambda txn: txn.run.add("a", 1)).state == "commits"
+    assert Rival(script, read_price).state == "commits"
     assert Rival(script, lambda txn: txn.get("a")).state == "ended"
 
 
@@ -109,21 +122,25 @@ def test_run_with_an_expired_turn_commits_and_waits_only_after_a_conflict(script
 
 
 def test_run_with_a_turn_ignores_other_lines_until_it_loses_there(script):
-    both, other = Rival(script, change("a", "b")), Rival(script, change("b"))
-    assert [both.lose(0), other.lose(), both.proceed()] == ["pauses", "pauses", "commits"]
+    both = Rival(script, change("a", "b"))
+    assert [both.lose(0), Rival(script, change("b")).lose(), both.proceed()] == [
+        "pauses",
+        "pauses",
+        "commits",
+    ]
     waiter = Rival(script)
     assert [both.lose(1), waiter.state] == ["waits", "woken"]
 
 
 def test_conflicts_on_a_range_and_on_its_keys_share_a_line():
     def take_first(txn):
-        txn.scan("a", "f", limit=1)
-        txn.run.put("z", "v", None)
+        txn.run.delete(txn.keys("a", "f", limit=1))
 
-    script = Script(*map(scans.page, "bcde"))
-    first, second, third = (Rival(script, take_first) for _ in range(3))
-    assert [first.lose(0), second.lose(0), third.lose(1)] == ["pauses", "waits", "waits"]
-    assert Rival(script, take_first).state == "waits"
+    for of_first, of_second in [(0, 1), (1, 0)]:
+        script = Script(*map(scans.page, "bcd"))
+        first, second = Rival(script, take_first), Rival(script, take_first)
+        assert [first.lose(of_first), second.lose(of_second)] == ["waits", "pauses"]
+        assert Rival(script, take_first).state == "waits"
 
 
 def test_cancellation_ends_a_wait_and_a_turn(script):

@@ -2,14 +2,16 @@
 
 If all losers ran again at once, one would succeed, and the runs of the others would delay it. So they run
 one at a time, the oldest first. No result depends on the lines: the conditions of each commit decide.
+
+A run *contests* a key or range that it reads and changes. Runs that only read it do not disturb each other.
 """
 
 import threading
 from bisect import bisect_left, insort
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from quorate._rules.effects import Steps, Wait
 from quorate._rules.failures import CLOSED
@@ -29,6 +31,10 @@ class Subject(NamedTuple):
         return f"the range from {self.key!r}" if self.is_range else f"key {self.key!r}"
 
 
+_Name: TypeAlias = tuple[str, Subject]
+"""A subject with its keyspace."""
+
+
 @dataclass(eq=False)
 class Ticket:
     """The place of one transaction, which is in at most one line. Only `ConflictLines` changes it."""
@@ -40,11 +46,13 @@ class Ticket:
     """Where it waits or has the turn."""
     turn: Turn = field(default_factory=lambda: Turn(0))
     """Stays granted when the turn expires, until the transaction leaves or joins a line."""
+    committing: list[_Name] = field(default_factory=list)
+    """What its commit in progress contests, if that has no turn."""
 
 
 @dataclass(eq=False)
 class _Line:
-    name: tuple[str, Subject]
+    name: _Name
     head: Ticket
     """Has the turn. A line without a head is removed."""
     turn_ends_at: float
@@ -65,11 +73,8 @@ class ConflictLines:
         """Forgets all lines, as after a fork, which does not copy the threads in them."""
         # Reentrant, because the garbage collector ends the turn of an abandoned task at any moment.
         self._mutex = threading.RLock()
-        self._lines: dict[tuple[str, Subject], _Line] = {}
-
-    @property
-    def is_empty(self) -> bool:
-        return not self._lines
+        self._lines: dict[_Name, _Line] = {}
+        self._committing: dict[_Name, Ticket] = {}
 
     def new_ticket(self, keyspace: str) -> Ticket:
         """The caller must `leave` with it when the transaction ends."""
@@ -87,18 +92,39 @@ class ConflictLines:
             if (line := self._line_in_use(name)) is not None:
                 self._enqueue(line, ticket)
                 return False
-            line = self._lines[name] = _Line(name, ticket, 0)
-            self._grant(line, ticket)
+            self._open(name, ticket)
             return True
 
-    def maybe_join(self, ticket: Ticket, subjects: Iterable[Subject]) -> Subject | None:
-        """Joins the line of the first subject that has one, and returns that subject."""
+    def begin_commit(self, ticket: Ticket, contested: list[Subject]) -> Subject | None:
+        """Lets a run commit, or puts it into a line and returns the subject of that. Then call `end_commit`.
+
+        New runs would always beat the head of a line. A run with a turn commits despite other lines, or two
+        lines could pass it back and forth.
+        """
+        if ticket.turn.is_granted or not contested:
+            return None
+        names = [(ticket.keyspace, subject) for subject in contested]
         with self._mutex:
-            for subject in subjects:
-                if (line := self._line_in_use((ticket.keyspace, subject))) is not None:
+            for name in names:
+                if (line := self._line_in_use(name)) is not None:
                     self._enqueue(line, ticket)
-                    return subject
+                    return name[1]
+            # All first runs of a crowd read before any has lost. A node would refuse them one by one.
+            if rivaled := next((name for name in names if name in self._committing), None):
+                self._open(rivaled, ticket)
+            else:
+                ticket.committing = names
+                self._committing.update(dict.fromkeys(names, ticket))
         return None
+
+    def end_commit(self, ticket: Ticket) -> None:
+        if not ticket.committing:
+            return
+        with self._mutex:
+            names, ticket.committing = ticket.committing, []
+            for name in names:
+                if self._committing.get(name) is ticket:
+                    del self._committing[name]
 
     def wait(self, ticket: Ticket, deadline: float) -> Steps[bool]:
         """Waits after joining. Returns whether the transaction has got its turn before the deadline."""
@@ -136,10 +162,14 @@ class ConflictLines:
     def _has(self, line: _Line) -> bool:
         return self._lines.get(line.name) is line
 
-    def _line_in_use(self, name: tuple[str, Subject]) -> _Line | None:
+    def _line_in_use(self, name: _Name) -> _Line | None:
         if (line := self._lines.get(name)) is not None:
             self._maybe_expire_turn(line)
         return self._lines.get(name)
+
+    def _open(self, name: _Name, ticket: Ticket) -> None:
+        line = self._lines[name] = _Line(name, ticket, 0)
+        self._grant(line, ticket)
 
     def _enqueue(self, line: _Line, ticket: Ticket) -> None:
         insort(line.waiting, ticket, key=_number_of)

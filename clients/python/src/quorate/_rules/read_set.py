@@ -93,11 +93,6 @@ class ReadSet:
         """Those of them that no scan has covered."""
         return [key for key in self.named_keys() if not self._is_covered(key)]
 
-    def subjects(self) -> list[Subject]:
-        """All for which the run can compete with other transactions."""
-        ranges = [Subject(span.start, is_range=True) for span in self.ranges]
-        return [*map(Subject, self.single_keys()), *ranges]
-
     def subject_of(self, key: bytes) -> Subject:
         """The first key of a queue differs from run to run, so a range stands for its keys."""
         covering = (Subject(span.start, is_range=True) for span in self.ranges if key in span)

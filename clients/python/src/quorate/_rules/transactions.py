@@ -106,6 +106,11 @@ class Run:
     def has_scanned(self) -> bool:
         return bool(self._read.ranges)
 
+    def contested(self) -> list[Subject]:
+        """The keys and ranges that the function has read and changed."""
+        keys = sorted(key for key in self._changes if self._read.has(key))
+        return list(dict.fromkeys(map(self._read.subject_of, keys)))
+
     def get_many(self, given: Iterable[Data]) -> Steps[list[bytes | None]]:
         self._check_running()
         keys = arguments.keys(given)
@@ -317,20 +322,29 @@ class _Runs:
             while True:
                 keys = yield from self._maybe_delay_writes(losses, deadline)
                 run, began = Run(keys, deadline, self._lease), self._now()
-                outcome = yield from run.execute(self._function)
-                if isinstance(outcome, _Commit) and outcome.operations:
-                    if subject := self._maybe_join_line(outcome.read):
+                match (yield from self._run_once(run, keys, deadline)):
+                    case _Commit() as commit:
+                        self._applied = commit
+                        return commit.returned
+                    case Subject() as subject:
                         yield from self._wait_in_line(str(subject), deadline)
-                        continue
-                    write = PendingWrite(keys.sender.ids, None)
-                    outcome = yield from self._apply(keys, deadline, outcome, write)
-                if isinstance(outcome, _Commit):
-                    self._applied = outcome
-                    return outcome.returned
-                losses.note(outcome)
-                yield from self._give_way(outcome, losses.count, self._now() - began, run, deadline)
+                    case _Outdated() as outdated:
+                        losses.note(outdated)
+                        yield from self._give_way(outdated, losses.count, self._now() - began, run, deadline)
         finally:
             self._lines.leave(self._ticket)
+
+    def _run_once(self, run: Run, keys: Keys, deadline: float) -> Steps[_Commit | _Outdated | Subject]:
+        """Returns a subject if the run has joined its line instead of committing."""
+        outcome = yield from run.execute(self._function)
+        if isinstance(outcome, _Outdated) or not outcome.operations:
+            return outcome
+        try:
+            if subject := self._lines.begin_commit(self._ticket, run.contested()):
+                return subject
+            return (yield from self._apply(keys, deadline, outcome, PendingWrite(keys.sender.ids, None)))
+        finally:
+            self._lines.end_commit(self._ticket)
 
     def _maybe_delay_writes(self, losses: _Losses, deadline: float) -> Steps[Keys]:
         """Returns the keys for the requests of the next run."""
@@ -340,17 +354,12 @@ class _Runs:
         yield from _in_time(keys, deadline).delay_writes(lost)
         return keys
 
-    def _maybe_join_line(self, read: ReadSet) -> Subject | None:
-        """New runs would always beat the head of a line. One with a turn commits, or it could never end."""
-        if self._ticket.turn.is_granted or self._lines.is_empty:
-            return None
-        return self._lines.maybe_join(self._ticket, read.subjects())
-
     def _give_way(
         self, outdated: _Outdated, runs: int, took: float, run: Run, deadline: float
     ) -> Steps[None]:
         """Waits after a conflict: for the turn in a line, or else for the writes of other clients."""
-        if outdated.subject is None:
+        # One change of a price disturbs all its readers once. In a line, they would wait for no reason.
+        if outdated.subject is None or (runs == 1 and outdated.subject not in run.contested()):
             self._lines.leave(self._ticket)
         elif not self._lines.join(self._ticket, outdated.subject):
             yield from self._wait_in_line(outdated.description, deadline)
