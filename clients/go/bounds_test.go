@@ -87,16 +87,15 @@ func TestNodeWithoutBoundsAsksForAnUpgrade(t *testing.T) {
 }
 
 func TestTransactionKeepsTheTightestBoundsOfAllItsAdditions(t *testing.T) {
-	scripted(t, []any{scanned(), added(0, 0)}, func(t *testing.T, db *Client, s *script) {
+	scripted(t, []any{scanned(), added(0)}, func(t *testing.T, db *Client, s *script) {
 		is(t, db.Transact(t.Context(), func(tx *Tx) error {
 			tx.Add("a", -3, AtLeast(0), AtMost(9))
 			tx.Add("a", 3, AtLeast(0), AtMost(9))
 			tx.Add("b", 1, AtMost(5))
 			tx.Delete("b")
-			tx.Add("range/absent", 1, AtMost(5))
 			return errorOf(tx.Scan(Prefix("range/")))
 		}), nil)
-		equal(t, shown(sent[writeRequest](s, 1).Conditions), "range/.. range/absent@0 a>=3 a<=9 b<=4 range/absent<=4")
+		equal(t, shown(sent[writeRequest](s, 1).Conditions), "range/.. a>=3 a<=9 b<=4")
 	})
 }
 
@@ -195,6 +194,17 @@ func TestBuyersWithBoundsSellExactlyTheStock(t *testing.T) {
 	equal(t, is(t, errorOf(db.Add(ctx, "shop/stock", 1, AtLeast(0))), ErrOutOfBounds).Key, "shop/stock")
 }
 
+func TestBoundDoesNotHideANewKeyFromAScan(t *testing.T) {
+	db, seen := connect(t, Config{}), 0
+	is(t, db.Transact(t.Context(), func(tx *Tx) error {
+		if seen = len(must(tx.Scan(Prefix("quota/")))); seen == 0 {
+			must(db.Add(t.Context(), "quota/ann", 1))
+		}
+		return tx.Add("quota/ann", 1, AtMost(5))
+	}), nil)
+	equal(t, seen, 1)
+}
+
 func TestTransactionThatReadsAHotKeyCommitsAmongAdditions(t *testing.T) {
 	db := connect(t, Config{})
 	// The additions then take all permits, as more than a thousand goroutines would.
@@ -222,7 +232,10 @@ func TestTransactionThatReadsAHotKeyCommitsAmongAdditions(t *testing.T) {
 			if runs++; runs > 12 {
 				return errors.New("the additions win each time")
 			}
-			return tx.Put(report, must(tx.Get("tickets")).Value)
+			count := must(tx.Get("tickets")).Value
+			// A quick run could fit between two batches of additions.
+			time.Sleep(50 * time.Millisecond)
+			return tx.Put(report, count)
 		}), nil)
 		t.Logf("%s took %d runs", report, runs)
 	}

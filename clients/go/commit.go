@@ -51,17 +51,23 @@ func (tx *Tx) firstUnreadAddition() (key string, exists bool) {
 // conditions returns those of the reads, and then those of the bounds.
 func (tx *Tx) conditions() []Condition {
 	conditions := tx.read.conditions()
-	var ofBounds []Condition
 	for _, key := range slices.Sorted(maps.Keys(tx.bounds)) {
-		// A scan has not found this key, but the check of its range accepts keys that other conditions name.
-		if _, isNamed := tx.read.entries[key]; !isNamed && tx.read.isCovered(key) {
-			conditions = append(conditions, Absent(key))
-		}
 		for _, bound := range tx.bounds[key].conditions(key) {
-			ofBounds = append(ofBounds, Condition{message: bound})
+			conditions = append(conditions, Condition{message: bound})
 		}
 	}
-	return append(conditions, ofBounds...)
+	return conditions
+}
+
+// contested returns the subjects that the run has read and changes. Only there can it beat the head of a line.
+func (tx *Tx) contested() []condition {
+	var subjects []condition
+	for _, key := range slices.Sorted(maps.Keys(tx.changes)) {
+		if tx.read.has(key) {
+			subjects = append(subjects, tx.read.subjectOf(condition{Key: key}))
+		}
+	}
+	return subjects
 }
 
 // settle sends the commit, also for Resolve.

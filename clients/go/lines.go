@@ -5,7 +5,6 @@ package quorate
 
 import (
 	"cmp"
-	"iter"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -33,8 +32,9 @@ func lineFor(keyspace string, subject condition) lineName {
 type lines struct {
 	lastTicket atomic.Uint64
 
-	mu     sync.Mutex
-	byName map[lineName]*line
+	mu      sync.Mutex
+	byName  map[lineName]*line
+	commits map[lineName]int // those in progress without a turn, by the subjects that they contest
 }
 
 // line exists only while a transaction has its turn.
@@ -53,24 +53,43 @@ type place struct {
 	turn chan struct{} // closed when the wait ends with the turn
 }
 
+func newLines() *lines {
+	return &lines{byName: map[lineName]*line{}, commits: map[lineName]int{}}
+}
+
 func (ls *lines) newPlace() *place {
 	return &place{ticket: ls.lastTicket.Add(1)}
 }
 
-// find returns the first subject that has a line.
-func (ls *lines) find(keyspace string, subjects iter.Seq[condition]) (condition, bool) {
+// beginCommit takes the subjects that a run without a turn contests. If one has a line, it returns the index of
+// that one, and the run must not commit: new runs would always beat the head. Otherwise endCommit must follow.
+func (ls *lines) beginCommit(p *place, names []lineName) (index int, hasLine bool) {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
 
-	if len(ls.byName) == 0 {
-		return condition{}, false
+	if index := slices.IndexFunc(names, func(name lineName) bool { return ls.byName[name] != nil }); index >= 0 {
+		return index, true
 	}
-	for subject := range subjects {
-		if ls.byName[lineFor(keyspace, subject)] != nil {
-			return subject, true
+	// The second commit opens the line. Otherwise a whole crowd would commit before its first conflict is known,
+	// and the head would wait at the nodes until all those commits have failed.
+	if index := slices.IndexFunc(names, func(name lineName) bool { return ls.commits[name] > 0 }); index >= 0 {
+		ls.joinLocked(p, names[index])
+	}
+	for _, name := range names {
+		ls.commits[name]++
+	}
+	return 0, false
+}
+
+func (ls *lines) endCommit(names []lineName) {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+
+	for _, name := range names {
+		if ls.commits[name]--; ls.commits[name] == 0 {
+			delete(ls.commits, name)
 		}
 	}
-	return condition{}, false
 }
 
 // join leaves any other line. It returns nil if a new turn of the transaction has begun, and otherwise a channel
@@ -78,7 +97,10 @@ func (ls *lines) find(keyspace string, subjects iter.Seq[condition]) (condition,
 func (ls *lines) join(p *place, name lineName) <-chan struct{} {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
+	return ls.joinLocked(p, name)
+}
 
+func (ls *lines) joinLocked(p *place, name lineName) <-chan struct{} {
 	if p.line != nil && p.line.name != name {
 		ls.leaveLocked(p)
 	}

@@ -51,18 +51,51 @@ func TestTransactionsRunAgainOneAtATimeAndTheOldestFirst(t *testing.T) {
 	})
 }
 
-func TestNewRunJoinsALineInsteadOfCommitting(t *testing.T) {
-	scripted(t, []any{versions(1), versions(1), done, versions(1), versions(2), done}, func(t *testing.T, db *Client, s *script) {
+func TestNewRunJoinsALineOnlyIfItChangesItsKey(t *testing.T) {
+	answers := []any{versions(1), versions(1), done, versions(1), done, versions(1), versions(2), done}
+	scripted(t, answers, func(t *testing.T, db *Client, s *script) {
 		began := time.Now()
 		occupy(db, lineName{key: "k"})
 		is(t, db.Transact(t.Context(), func(tx *Tx) error { return errorOf(tx.Get("k")) }), nil)
+		is(t, db.Transact(t.Context(), func(tx *Tx) error { tx.Get("k"); return tx.Put("other", nil) }), nil)
 		is(t, db.Keyspace("other").Transact(t.Context(), rewrite), nil)
 		equal(t, time.Since(began), 0)
 
 		// The head never leaves, so its turn must expire.
 		is(t, db.Transact(t.Context(), rewrite), nil)
 		equal(t, time.Since(began), turnMax)
-		equal(t, shown(sent[writeRequest](s, 5).Conditions), "k@2")
+		equal(t, shown(sent[writeRequest](s, 7).Conditions), "k@2")
+	})
+}
+
+func TestCrowdSendsOnlyTwoCommitsBeforeItsFirstAnswer(t *testing.T) {
+	scripted(t, slices.Repeat([]any{versions(1)}, 10), func(t *testing.T, db *Client, s *script) {
+		ctx, cancel := context.WithCancel(t.Context())
+		var crowd sync.WaitGroup
+		for range 10 {
+			crowd.Go(func() {
+				db.Transact(ctx, func(tx *Tx) error { defer time.Sleep(time.Millisecond); return rewrite(tx) })
+			})
+		}
+		time.Sleep(turnMax / 2)
+		cancel()
+		crowd.Wait()
+		equal(t, len(s.requests), 10+2)
+		equal(t, len(db.sender.lines.commits)+len(db.sender.lines.byName), 0)
+	})
+}
+
+func TestReaderOfAKeyJoinsItsLineOnlyAfterTheSecondConflict(t *testing.T) {
+	answers := []any{versions(1), refused, versions(2), refused, versions(3), versions(3), done}
+	scripted(t, answers, func(t *testing.T, db *Client, _ *script) {
+		var hasWaited []bool
+		began := time.Now()
+		occupy(db, lineName{key: "price"})
+		is(t, db.Transact(t.Context(), func(tx *Tx) error {
+			hasWaited = append(hasWaited, time.Since(began) >= turnMax)
+			return tx.Put("order", must(tx.Get("price")).Value)
+		}), nil)
+		equal(t, hasWaited, []bool{false, false, true})
 	})
 }
 
@@ -75,6 +108,7 @@ func TestRunWithATurnCommitsAlthoughItIsLateAndAnotherLineExists(t *testing.T) {
 				occupy(db, lineName{key: "b"})
 			}
 			tx.GetMany([]string{"a", "b"})
+			tx.Put("b", nil)
 			return tx.Put("a", nil)
 		}), nil)
 		equal(t, runs, 2)
@@ -83,7 +117,7 @@ func TestRunWithATurnCommitsAlthoughItIsLateAndAnotherLineExists(t *testing.T) {
 
 func TestHeadThatLosesKeepsItsTurnForAnotherSecond(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		ls := &lines{byName: map[lineName]*line{}}
+		ls := newLines()
 		older, head, began := ls.newPlace(), ls.newPlace(), time.Now()
 		ls.join(head, lineName{key: "k"})
 		turn := ls.join(older, lineName{key: "k"})
@@ -106,8 +140,7 @@ func TestConflictInsideAScanHasTheLineOfItsRange(t *testing.T) {
 			hasLine := false
 			is(t, db.Transact(t.Context(), func(tx *Tx) error {
 				tx.Scan(Prefix("seat/"))
-				subject, _ := db.sender.lines.find("", tx.read.subjects())
-				hasLine = subject.NoOtherKeys != nil
+				hasLine = db.sender.lines.byName[lineName{key: "seat/", isRange: true}] != nil
 				return tx.Put("seat/b", nil)
 			}), nil)
 			equal(t, hasLine, true)

@@ -6,7 +6,6 @@
 package quorate
 
 import (
-	"iter"
 	"maps"
 	"slices"
 	"strings"
@@ -118,22 +117,6 @@ func (r *readSet) subjectOf(changed condition) condition {
 		return changed
 	}
 	return condition{NoOtherKeys: &r.ranges[index]}
-}
-
-// subjects returns all that can have a line: the keys outside of ranges, and the ranges.
-func (r *readSet) subjects() iter.Seq[condition] {
-	return func(yield func(condition) bool) {
-		for _, key := range r.namedKeys() {
-			if !r.isCovered(key) && !yield(condition{Key: key}) {
-				return
-			}
-		}
-		for _, keys := range r.ranges {
-			if !yield(condition{NoOtherKeys: &keys}) {
-				return
-			}
-		}
-	}
 }
 
 // compare returns a conflict unless a second read has found the same versions.

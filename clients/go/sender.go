@@ -64,7 +64,7 @@ type sender struct {
 	clock     clusterClock
 	searcher  *searcher
 	outageLog outageLog
-	lines     lines
+	lines     *lines
 
 	small, large, watches permits
 
@@ -74,8 +74,7 @@ type sender struct {
 }
 
 func newSender(t transport, r *routes, timeout time.Duration, log *slog.Logger) *sender {
-	s := &sender{transport: t, routes: r, timeout: timeout, log: log}
-	s.lines.byName = map[lineName]*line{}
+	s := &sender{transport: t, routes: r, timeout: timeout, log: log, lines: newLines()}
 	s.small = make(permits, smallAttemptsMax)
 	s.large = make(permits, largeAttemptsMax)
 	s.watches = make(permits, watchOpeningsMax)

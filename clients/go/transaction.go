@@ -88,18 +88,18 @@ func (t *transaction) run(function func(*Tx) error) (runsAgain bool, err error) 
 	}
 	returned = cmp.Or(returned, tx.err)
 
-	if returned == nil && len(tx.changes) > 0 {
-		if subject, mustJoin := t.lineAhead(tx, time.Since(began)); mustJoin {
-			return t.awaitTurn(t.join(subject), time.Since(began), conflict(&subject))
-		}
-		err = tx.commit(t.lock)
-	} else {
+	if returned != nil || len(tx.changes) == 0 {
 		// An outdated value may also have caused the error of the function.
 		err = tx.confirm(t.lock, returned == nil)
+	} else {
+		var ahead *condition
+		if ahead, err = t.maybeCommit(tx, time.Since(began)); ahead != nil {
+			return t.awaitTurn(t.join(*ahead), time.Since(began), conflict(ahead))
+		}
 	}
 
 	if lost, _ := errors.AsType[*Error](err); errors.Is(err, ErrConflict) {
-		return t.waitAfter(lost, &tx.read, time.Since(began))
+		return t.waitAfter(lost, tx, time.Since(began))
 	}
 	// The caller must not act on an error of the function that could not be confirmed.
 	return false, cmp.Or(err, returned)
@@ -114,34 +114,55 @@ func (t *transaction) begin() *Tx {
 	return tx
 }
 
-// lineAhead returns a subject whose line a run must join instead of committing, or new runs would always beat the
-// head of that line. A run that was given a turn joins none, or two lines could pass it back and forth.
-func (t *transaction) lineAhead(tx *Tx, took time.Duration) (subject condition, mustJoin bool) {
+// maybeCommit commits, or returns a subject whose line the run must join instead. A run that was given a turn
+// joins none, or two lines could pass it back and forth. Neither does one that has no time to wait.
+func (t *transaction) maybeCommit(tx *Tx, took time.Duration) (ahead *condition, err error) {
 	if t.wasGivenTurn || waitMax(took, time.Until(t.deadline)) <= 0 {
-		return condition{}, false
+		return nil, tx.commit(t.lock)
 	}
-	return t.client.sender.lines.find(t.client.keyspace, tx.read.subjects())
+
+	subjects := tx.contested()
+	var names []lineName
+	for _, subject := range subjects {
+		names = append(names, lineFor(t.client.keyspace, subject))
+	}
+	if index, hasLine := t.client.sender.lines.beginCommit(t.place, names); hasLine {
+		return &subjects[index], nil
+	}
+	defer t.client.sender.lines.endCommit(names)
+	return nil, tx.commit(t.lock)
 }
 
 // waitAfter takes a conflict, and waits for a turn or takes a pause.
-func (t *transaction) waitAfter(lost *Error, read *readSet, took time.Duration) (runsAgain bool, err error) {
+func (t *transaction) waitAfter(lost *Error, tx *Tx, took time.Duration) (runsAgain bool, err error) {
 	t.conflicts++
 	t.lostKeys = withLatest(t.lostKeys, lost.Key)
-	if lost.changed == nil {
+	if subject, needsLine := t.subjectAfter(lost, tx); !needsLine {
 		t.wasGivenTurn = false
 		t.client.sender.lines.leave(t.place)
-	} else if turn := t.join(read.subjectOf(*lost.changed)); turn != nil {
+	} else if turn := t.join(subject); turn != nil {
 		return t.awaitTurn(turn, took, lost)
 	}
 
 	// A commit just before the deadline would have an unknown outcome.
 	left := time.Until(t.deadline)
-	pause := pauseAfter(t.conflicts, took, left, len(read.ranges) > 0, rand.Float64())
+	pause := pauseAfter(t.conflicts, took, left, len(tx.read.ranges) > 0, rand.Float64())
 	if pause+min(2*took, requestTimeMin) >= left {
 		return false, lost
 	}
 	t.client.sender.sleep(t.ctx, pause)
 	return true, nil
+}
+
+// subjectAfter selects the line after a conflict. One change of a key that a crowd only reads makes all of them
+// lose once. They do not disturb each other, so they need no line.
+func (t *transaction) subjectAfter(lost *Error, tx *Tx) (subject condition, needsLine bool) {
+	if lost.changed == nil {
+		return condition{}, false
+	}
+	subject = tx.read.subjectOf(*lost.changed)
+	isSame := func(other condition) bool { return lineFor("", other) == lineFor("", subject) }
+	return subject, t.conflicts > 1 || slices.ContainsFunc(tx.contested(), isSame)
 }
 
 // join returns nil if the transaction has the turn at once. Otherwise the next run begins only with a turn.
