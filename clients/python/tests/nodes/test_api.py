@@ -78,6 +78,7 @@ def test_pages_and_count_have_each_key_once(db, hashed, name, reverse):
         paged = [entry.key for page in pages for entry in page.entries]
         assert [key for key in paged if key in keys] == [key for key in expected if key in keys] != []
         assert space.count(prefix="i" + name) == 5
+        space.write(map(ops.delete, keys))
 
 
 def test_cursor_of_another_prefix_reveals_no_key_in_a_hash_keyspace(db, hashed, name):
@@ -92,6 +93,7 @@ def test_cursor_of_another_prefix_reveals_no_key_in_a_hash_keyspace(db, hashed, 
         own.resume_key = _decode(cursor).resume_key
         page = keys.page(prefix=f"{name}/b/", cursor=_encode(own), reverse=reverse)
         assert {entry.text for entry in page.entries} <= {"b"}
+    keys.delete_range(prefix=name)
 
 
 def test_renewal_keeps_the_value(db, name):
