@@ -12,7 +12,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use parts::{
-    backup, contention, full_etcd, idle, large, neighbors, nodes, read_replicas, requests, restore,
+    backup, contention, full_etcd, idle, large, neighbors, nodes, read_replicas, requests, restore, shop,
     sustained, terabyte, watches, wide,
 };
 
@@ -59,6 +59,8 @@ enum Part {
     Neighbors(neighbors::Args),
     /// Measure clients that compete for the first job of a queue, and large writes to two shards
     Contention(contention::Args),
+    /// Compare sales of one product to many buyers with etcd, and check them through faults
+    Shop(shop::Args),
 }
 
 // One thread for all clients: they wake each other without the system, and responses that arrive together are
@@ -91,6 +93,7 @@ async fn run(part: Part) -> Result<(), Failed> {
         Part::Idle(args) => idle::run(&args, directory).await?,
         Part::Backup(args) => backup::run(&args, directory).await?,
         Part::Neighbors(args) => neighbors::run(&args, directory).await?,
+        Part::Shop(args) => shop::run(&args, directory).await?,
         Part::Contention(args) => contention::run(&args, directory).await?,
     }
     Ok(())

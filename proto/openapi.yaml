@@ -459,7 +459,7 @@ components:
         key: { type: string }
         key_base64: { type: string, format: byte }
     Add:
-      description: Adds to a number in decimal text. An absent key counts as 0. Only a new counter gets `ttl_s`.
+      description: Adds to a number in decimal text. An absent key counts as 0. Only a new counter gets `ttl_s`. `at_least` and `at_most` limit the sum.
       type: object
       additionalProperties: false
       allOf:
@@ -468,8 +468,12 @@ components:
       properties:
         key: { type: string }
         key_base64: { type: string, format: byte }
-        amount: { oneOf: [{ type: integer, format: int64 }, { type: string, pattern: "^-?[0-9]{1,19}$" }] }
+        amount: { $ref: "#/components/schemas/Number" }
+        at_least: { $ref: "#/components/schemas/Number" }
+        at_most: { $ref: "#/components/schemas/Number" }
         ttl_s: { $ref: "#/components/schemas/Ttl" }
+    Number:
+      oneOf: [{ type: integer, format: int64 }, { type: string, pattern: "^-?[0-9]{1,19}$" }]
     Item:
       description: A version of a key. In a watch or a history, `deleted` can replace the value.
       type: object
@@ -511,5 +515,7 @@ components:
         retry: { type: string, enum: [later, same_request_id, after_change] }
         retry_after_ms: { type: integer }
         request_id: { type: string, description: The Idempotency-Key with which to repeat a write whose effect is unknown. }
-        condition: { type: integer, description: "The index of the condition that does not hold, from 0." }
+        condition: { type: integer, description: "The index of the condition that does not hold, from 0. Bounds follow the conditions." }
+        out_of_bounds: { type: string, description: The key whose bound does not hold. }
+        out_of_bounds_base64: { type: string, format: byte }
         version: { $ref: "#/components/schemas/Timestamp" }

@@ -49,6 +49,8 @@ pub(crate) struct RangeRequest {
 pub(crate) struct Pair {
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) key: Bytes,
+    #[prost(uint64, tag = "3")]
+    pub(crate) revision: u64,
     #[prost(bytes = "bytes", tag = "5")]
     pub(crate) value: Bytes,
 }
@@ -93,15 +95,17 @@ impl TxnRequest {
     }
 
     pub(crate) fn compare_and_set(keys: &[(Bytes, u64)], value: &Bytes) -> TxnRequest {
+        TxnRequest::puts(keys.iter().map(|(key, _)| (key.clone(), value.clone())).collect())
+            .if_unchanged(keys)
+    }
+
+    /// Requires that the keys have these revisions.
+    pub(crate) fn if_unchanged(self, keys: &[(Bytes, u64)]) -> TxnRequest {
         let compare = |(key, revision): &(Bytes, u64)| {
             let (key, revision) = (key.clone(), *revision);
             Compare { result: 0, target: 2, key, revision }
         };
-        let put = |(key, _): &(Bytes, u64)| {
-            let put = PutRequest { key: key.clone(), value: value.clone() };
-            Change { put: Some(put) }
-        };
-        TxnRequest { compare: keys.iter().map(compare).collect(), success: keys.iter().map(put).collect() }
+        TxnRequest { compare: keys.iter().map(compare).collect(), ..self }
     }
 }
 

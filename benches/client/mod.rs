@@ -1,6 +1,6 @@
 //! One client for all stores: a gRPC call with the messages of the store. Quorate has two further ways.
 
-mod connection;
+pub(crate) mod connection;
 mod stream;
 pub(crate) mod library;
 pub(crate) mod etcd;

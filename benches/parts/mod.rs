@@ -14,3 +14,4 @@ pub(crate) mod idle;
 pub(crate) mod backup;
 pub(crate) mod neighbors;
 pub(crate) mod contention;
+pub(crate) mod shop;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use quorate_base::types::keyspace::{KeyspaceName, in_etcd_keyspace};
-use quorate_base::types::request::{Condition, KeyVersion, WriteKind};
+use quorate_base::types::request::{KeyCondition, KeyVersion, WriteKind};
 use quorate_base::types::standby::is_internal_key;
 
 use crate::error::{Error, Result};
@@ -118,7 +118,7 @@ pub fn is_write_of_run(kind: &WriteKind) -> bool {
     let WriteKind::Keys { conditions, .. } = kind else {
         return false;
     };
-    let [Condition::Version { key, .. }] = &conditions[..] else {
+    let [KeyCondition::Version { key, .. }] = &conditions[..] else {
         return false;
     };
     is_internal_key(key) || etcd_keyspace_of(key).is_some_and(|(_, stored)| stored == names::compacted())

@@ -61,7 +61,7 @@ impl BatchRead {
     }
 
     fn group(&self, range: Option<KeyRange>) -> KeyGroup {
-        KeyGroup { get: BatchGet { keys: Vec::new(), read: self.requested.read }, indexes: Vec::new(), range }
+        KeyGroup { get: BatchGet::new(Vec::new(), self.requested.read), indexes: Vec::new(), range }
     }
 
     /// Adds the response for one group.
@@ -130,10 +130,10 @@ mod tests {
 
     fn batch(keys: &str) -> BatchRead {
         let keys = keys.split(' ');
-        BatchRead::new(BatchGet {
-            keys: keys.map(|key| Key::copy_from_slice(key.as_bytes())).collect(),
-            read: ReadKind::Linearizable,
-        })
+        BatchRead::new(BatchGet::new(
+            keys.map(|key| Key::copy_from_slice(key.as_bytes())).collect(),
+            ReadKind::Linearizable,
+        ))
     }
 
     fn shown(groups: &[KeyGroup]) -> String {

@@ -2,6 +2,8 @@
 
 mod scan;
 
+pub use scan::{Cursor, KeyPage};
+
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,18 +15,21 @@ use futures::stream::{BoxStream, StreamExt};
 use tokio::time::Instant;
 
 use quorate_api::error::{Error, Result};
+use quorate_api::wire::convert::kv::stored_bounds;
 use quorate_api::wire::request::{
     BatchGet, Get, KeyRequest, KeyResponse, KeyspacePosition, RoutingRequest, Scan, TypedRequest, WatchShard,
 };
 use quorate_base::types::keyspace::KeyspaceName;
+use quorate_base::types::number::Bounds;
 use quorate_base::types::read::{HistoryPage, KeyHistory};
 use quorate_base::types::request::{
-    Answered, Condition, Mutation, Operation, ReadKind, Requirement, StoredValue, Versioned, Write,
-    WriteAnswer, WriteKind,
+    Answered, Condition, KeyCondition, Mutation, Operation, ReadKind, Requirement, StoredValue, Versioned,
+    Write, WriteAnswer, WriteKind,
 };
 use quorate_base::types::shard::Epoch;
 use quorate_base::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
 
+use crate::lines::Lines;
 use crate::retry;
 use crate::sender::Sender;
 use crate::watch;
@@ -169,12 +174,13 @@ pub struct Kv {
     keyspace: Option<KeyspaceName>,
     /// The highest timestamp that the session has seen.
     session: Option<Arc<AtomicU64>>,
+    lines: Arc<Lines>,
 }
 
 impl Kv {
     /// Uses the given sender.
     pub fn new(sender: Arc<Sender>) -> Kv {
-        Kv { sender, keyspace: None, session: None }
+        Kv { sender, keyspace: None, session: None, lines: Arc::default() }
     }
 
     /// Reads and writes the keys of a keyspace. Requests fail with [`Error::NoKeyspace`] if it does not
@@ -279,6 +285,10 @@ impl Kv {
         self.keyspace.as_ref()
     }
 
+    pub(super) fn lines(&self) -> &Arc<Lines> {
+        &self.lines
+    }
+
     /// A client of the same session that is in no keyspace.
     pub(super) fn with_stored_keys(&self) -> Kv {
         Kv { keyspace: None, ..self.clone() }
@@ -329,12 +339,19 @@ impl Kv {
         keys: Vec<Key>,
         options: ReadOptions,
     ) -> Result<(Vec<Option<StoredValue>>, Vec<Answered>)> {
-        let get = BatchGet { keys, read: self.read_kind(options.read) };
+        let get = BatchGet::new(keys, self.read_kind(options.read));
         let request = KeyRequest::batch_get(get).within(self.keyspace_position(None));
         let (found, answered) = self.sender.send(request, options.deadline).await?;
 
         answered.iter().try_for_each(|answered| self.observe_answer(options.read, answered.as_of))?;
         Ok((found, answered))
+    }
+
+    /// Asks the leaders of these keys to delay the writes that change them without a read.
+    pub(super) async fn delay_writes(&self, keys: Vec<Key>, deadline: Option<Duration>) -> Result<()> {
+        let get = BatchGet { keys, read: ReadKind::Follower, delays_writes: true };
+        let request = KeyRequest::batch_get(get).within(self.keyspace_position(None));
+        self.sender.send(request, deadline).await.map(drop)
     }
 
     /// The versions of a key, the newest first: those of the last ten minutes, and the value before them. Includes every write
@@ -410,7 +427,7 @@ impl Kv {
     /// [`Error::NoSum`] if the value is not a number, or the sum does not fit into 64 bits. Nothing was changed. For other
     /// errors see [`Kv::write`].
     pub async fn add(&self, key: Key, amount: i64, options: WriteOptions) -> Result<Added> {
-        self.send_addition(Mutation::Add { key, amount }, options).await
+        self.add_within(key, amount, Bounds::default(), None, options).await?.ok_or_else(no_number)
     }
 
     /// Like [`Kv::add`], for a counter that ends after a fixed time, as for a rate limit. Only a new counter gets the time to
@@ -423,14 +440,34 @@ impl Kv {
         ttl: Ttl,
         options: WriteOptions,
     ) -> Result<Added> {
-        self.send_addition(Mutation::AddWithTtl { key, amount, ttl }, options).await
+        self.add_within(key, amount, Bounds::default(), Some(ttl), options).await?.ok_or_else(no_number)
     }
 
-    async fn send_addition(&self, add: Mutation, options: WriteOptions) -> Result<Added> {
-        let (Written { id, outcome, .. }, numbers) = self.mutate(Vec::new(), vec![add], options).await?;
+    /// Like [`Kv::add`], or with `ttl` like [`Kv::add_with_ttl`], if the sum is within the bounds. `None`: it would not be, or
+    /// the value is not a number, and nothing was changed. Such additions to one key never conflict with each other.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if no number gives a sum within the bounds. [`Error::Unavailable`] until all nodes have 0.9.0 or later.
+    pub async fn add_within(
+        &self,
+        key: Key,
+        amount: i64,
+        bounds: Bounds,
+        ttl: Option<Ttl>,
+        options: WriteOptions,
+    ) -> Result<Option<Added>> {
+        let within = KeyCondition::within(&key, stored_bounds(bounds, amount)?).map(Requirement::Key);
+        let add = match ttl {
+            None => Mutation::Add { key, amount },
+            Some(ttl) => Mutation::AddWithTtl { key, amount, ttl },
+        };
+
+        let (Written { id, outcome, .. }, numbers) =
+            self.mutate(within.collect(), vec![add], options).await?;
         match (outcome, &numbers[..]) {
-            (Outcome::Done { version, .. }, [number]) => Ok(Added { id, number: *number, version }),
-            _ => Err(Error::Internal("received no number for an addition".to_string())),
+            (Outcome::Done { version, .. }, [number]) => Ok(Some(Added { id, number: *number, version })),
+            (Outcome::ConditionFailed { .. }, _) => Ok(None),
+            (Outcome::Done { .. }, _) => Err(no_number()),
         }
     }
 
@@ -458,7 +495,7 @@ impl Kv {
         operations: Vec<Operation>,
         options: WriteOptions,
     ) -> Result<(Written, Vec<i64>)> {
-        let requirements = conditions.into_iter().map(Requirement::Key).collect();
+        let requirements = conditions.into_iter().map(Requirement::from).collect();
         self.mutate(requirements, operations.into_iter().map(Mutation::from).collect(), options).await
     }
 
@@ -489,6 +526,11 @@ impl Kv {
             {
                 let reason = "a node of the cluster does not support conditions on ranges; upgrade all nodes";
                 return Err(Error::invalid("conditions.no_other_keys", reason));
+            }
+            // To such a node, a bound is a condition of no kind.
+            Err(Error::Invalid { field, .. }) if field == "conditions.must" => {
+                let reason = "a node of the cluster does not support bounds; upgrade all nodes";
+                return Err(Error::invalid("bounds", reason));
             }
             written => written?,
         };
@@ -613,6 +655,10 @@ impl Kv {
         self.observe_answer(ReadKind::Linearizable, answered.as_of)?;
         Ok((id, outcome, answered))
     }
+}
+
+fn no_number() -> Error {
+    Error::Internal("received no number for an addition".to_string())
 }
 
 impl watch::Source for Kv {

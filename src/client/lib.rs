@@ -14,8 +14,10 @@
 //! | to | see |
 //! |---|---|
 //! | connect with TLS, a token or another time limit | [`Kv::connect_with`], [`Options`] |
-//! | read a range of keys | [`Kv::scan`] |
+//! | read a range of keys | [`Kv::scan`]; [`Kv::page`] for a list with pages; [`Kv::count`] |
 //! | read and change several keys atomically | [`Kv::transact`], with an example |
+//! | lower a stock unless it would become negative | [`Kv::add_within`], [`Transaction::add_within`] |
+//! | keep a session alive | [`Kv::renew`] |
 //! | follow changes | [`Kv::watch`], with an example |
 //! | read earlier values of a key | [`Kv::history`] |
 //! | hold a lock | [`Kv::lock`], with an example |
@@ -53,6 +55,7 @@ pub mod batch_read;
 pub mod batches;
 pub mod sender;
 pub mod watch;
+mod lines;
 pub mod kv;
 pub mod put_many;
 mod put_many_driver;
@@ -76,6 +79,7 @@ pub use ids::RequestIds;
 pub use kv::Kv;
 pub use lock::Lock;
 pub use put_many::PutManyError;
+pub use quorate_base::types::number::{Bounds, OutOfBounds};
 pub use routes::Routes;
 pub use sender::Sender;
 pub use snapshot::Snapshots;

@@ -4,11 +4,14 @@
 //! Otherwise a later read would name it in a condition, and the check of the range would accept it.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use quorate_api::error::{Error, Result};
 use quorate_base::types::key::merged;
-use quorate_base::types::request::{Condition, KeyValue, RANGES_MAX, Requirement, Versioned};
+use quorate_base::types::request::{KeyCondition, KeyValue, RANGES_MAX, Requirement, Versioned};
 use quorate_base::types::{Key, KeyRange, Timestamp, Value};
+
+use crate::lines::Subject;
 
 /// The maximum number of conditions on keys in one write.
 const KEYS_MAX: usize = 1_000;
@@ -108,39 +111,77 @@ impl ReadSet {
     /// The versions detect changes and deletions, and the ranges detect additions.
     pub(crate) fn requirements(&self) -> Vec<Requirement> {
         let keys = self.keys.iter().map(|(key, found)| {
-            Requirement::Key(Condition::Version { key: key.clone(), version: version_of(found.as_ref()) })
+            Requirement::Key(KeyCondition::Version { key: key.clone(), version: version_of(found.as_ref()) })
         });
         keys.chain(self.ranges.iter().cloned().map(Requirement::NoOtherKeys)).collect()
     }
 
-    /// Names the key or range at this index of `requirements`, for an error message.
-    pub(crate) fn subject(&self, index: usize) -> String {
-        if let Some(key) = self.keys().nth(index) {
-            return describe_key(key);
-        }
-
-        match self.ranges.get(index - self.keys.len()) {
-            Some(range) => format!("range {range}"),
-            None => String::new(),
+    /// The key or range at this index of `requirements`.
+    pub(crate) fn conflict_at(&self, index: usize) -> Option<Conflict> {
+        match self.keys().nth(index) {
+            Some(key) => Some(self.conflict_on(key)),
+            None => self.ranges.get(index - self.keys.len()).cloned().map(Conflict::Range),
         }
     }
 
-    /// A key that differs from what was read, for a message. `current` has all keys that a second read has found.
-    pub(crate) fn outdated(&self, current: &BTreeMap<Key, Versioned>) -> Option<String> {
+    /// A key that differs from what was read. `current` has all keys that a second read has found.
+    pub(crate) fn outdated(&self, current: &BTreeMap<Key, Versioned>) -> Option<Conflict> {
         let has_changed = |key: &&Key| {
             let first_read = self.keys.get(*key).and_then(Option::as_ref);
             version_of(first_read) != version_of(current.get(*key))
         };
-        self.keys().chain(current.keys()).find(has_changed).map(describe_key)
+        self.keys().chain(current.keys()).find(has_changed).map(|key| self.conflict_on(key))
+    }
+
+    fn conflict_on(&self, key: &Key) -> Conflict {
+        let scanned = self.ranges.iter().find(|range| range.contains(key));
+        Conflict::Key { key: key.clone(), scanned_from: scanned.map(|range| range.start.clone()) }
+    }
+
+    /// The line for a change of this key, if it was read.
+    pub(crate) fn subject_of(&self, key: &Key) -> Option<Subject> {
+        self.conflict_on(key).subject().filter(|_| self.has(key))
+    }
+}
+
+/// What another write has changed since it was read.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Conflict {
+    Key {
+        key: Key,
+        /// The start of the range that has it, if it was scanned.
+        scanned_from: Option<Key>,
+    },
+    /// The range has a new key.
+    Range(KeyRange),
+    /// The history for the comparison is gone.
+    Unknown,
+}
+
+impl Conflict {
+    pub(crate) fn subject(&self) -> Option<Subject> {
+        match self {
+            Conflict::Key { key, scanned_from: None } => Some(Subject::Key(key.clone())),
+            Conflict::Key { scanned_from: Some(start), .. } | Conflict::Range(KeyRange { start, .. }) => {
+                Some(Subject::Range(start.clone()))
+            }
+            Conflict::Unknown => None,
+        }
+    }
+}
+
+impl fmt::Display for Conflict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Conflict::Key { key, .. } => write!(f, "key {}", key.escape_ascii()),
+            Conflict::Range(range) => write!(f, "range {range}"),
+            Conflict::Unknown => f.write_str("a shard"),
+        }
     }
 }
 
 fn limit_exceeded(max: usize, unit: &str, advice: &str) -> Error {
     Error::invalid("range", format!("a transaction can read at most {max} {unit}; {advice}"))
-}
-
-fn describe_key(key: &Key) -> String {
-    format!("key {}", key.escape_ascii())
 }
 
 fn version_of(found: Option<&Versioned>) -> Timestamp {
@@ -167,8 +208,8 @@ mod tests {
         read.add_range(range("c", "f"), vec![item("c"), item("e")]).unwrap();
         assert_eq!(read.keys().collect::<Vec<_>>(), ["b", "e"]);
         assert_eq!(
-            (read.ranges(), read.subject(2)),
-            (&[range("a", "f")][..], format!("range {}", range("a", "f")))
+            (read.ranges(), read.conflict_at(2)),
+            (&[range("a", "f")][..], Some(Conflict::Range(range("a", "f"))))
         );
     }
 

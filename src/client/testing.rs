@@ -1,6 +1,6 @@
 //! A cluster of real nodes for one test, which can kill and pause them. It runs `quorate dev --temporary`.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
@@ -21,6 +21,7 @@ const LOG_LINES_SHOWN: usize = 30;
 ///
 /// Dropping it prints the end of each log, which `cargo test` shows only for a failed test.
 pub struct Cluster {
+    path: OsString,
     program: Arc<Mutex<Program>>,
     description: Description,
 }
@@ -70,10 +71,11 @@ impl Cluster {
 
     /// Like [`Cluster::start_nodes`], with the path of the program.
     pub async fn start_program(program: impl AsRef<OsStr>, nodes: usize) -> io::Result<Cluster> {
-        let mut program = Program::spawn(program.as_ref(), nodes)?;
+        let path = program.as_ref().to_owned();
+        let mut program = Program::spawn(&path, nodes)?;
         let start = move || {
             let description = program.read()?;
-            Ok(Cluster { program: Arc::new(Mutex::new(program)), description })
+            Ok(Cluster { path, program: Arc::new(Mutex::new(program)), description })
         };
         spawn_blocking(start).await?
     }
@@ -91,6 +93,13 @@ impl Cluster {
     /// A new client.
     pub fn connect(&self) -> Kv {
         Kv::connect(self.endpoints()).expect("the program prints valid addresses")
+    }
+
+    /// Makes a shard begin at a key, unless one does. Turns merging off, so that the shards stay apart.
+    pub async fn split(&self, key: impl AsRef<[u8]>) -> io::Result<()> {
+        let at: String = key.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+        self.run(&["placement", "set", "merge_bytes", "0"]).await?;
+        self.run(&["shard", "split", "--hex", "--at", &at]).await
     }
 
     /// The name of the node that leads the shard of a key.
@@ -126,6 +135,23 @@ impl Cluster {
     /// Starts a node again with its data. If a majority runs, waits until the node is ready.
     pub async fn restart(&self, node: &str) -> io::Result<()> {
         self.ask(format!("restart {node}")).await.map(drop)
+    }
+
+    /// Runs a command for this cluster. Variables for another one, such as its TLS directory, must not apply.
+    async fn run(&self, arguments: &[&str]) -> io::Result<()> {
+        let mut command = Command::new(&self.path);
+        command.args(["--endpoints", self.endpoints()]).args(arguments);
+        for (name, _) in
+            std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"QUORATE_"))
+        {
+            command.env_remove(name);
+        }
+
+        let output = spawn_blocking(move || command.output()).await??;
+        if output.status.success() {
+            return Ok(());
+        }
+        Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
     }
 
     /// Cancel-safe: the thread still reads the answer, so the next command does not get it.

@@ -5,7 +5,9 @@
 //! 1. It runs the function. Changes stay in the client, and `read_set.rs` records the versions and ranges that were read.
 //! 2. It sends all changes as one write through `kv.rs`, with those versions and ranges as its conditions. Without
 //!    changes, it checks them with a second read, unless they all came from one consistent snapshot.
-//! 3. If another write has changed one of them, it pauses and begins again.
+//! 3. If another write has changed one of them, `runs.rs` begins again, after a pause or a wait in one of the `lines.rs`.
+
+mod runs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error;
@@ -13,32 +15,23 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use quorate_api::error::{Error, Result};
+use quorate_api::wire::convert::kv::stored_bounds;
 use quorate_base::env::sync::Locked;
-use quorate_base::types::number::NoSum;
-use quorate_base::types::request::{KeyValue, Mutation, Operation, ReadKind, Versioned};
+use quorate_base::injected::is_injected;
+use quorate_base::types::number::{Bounds, NoSum, OutOfBounds};
+use quorate_base::types::request::{
+    KeyCondition, KeyValue, Mutation, Operation, ReadKind, Requirement, StoredValue, Versioned,
+};
 use quorate_base::types::{Key, KeyRange, Timestamp, Ttl, Value, number};
 
 use crate::kv::Kv;
 use crate::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
-use crate::read_set::ReadSet;
+use crate::lines::Subject;
+use crate::read_set::{Conflict, ReadSet};
 
-/// The pause between quick runs of a function starts here, and doubles up to `PAUSE_QUICK_MAX`.
-const PAUSE_FIRST: Duration = Duration::from_millis(5);
-const PAUSE_QUICK_MAX: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// After a run that has scanned, each conflict multiplies the pause by this factor. After a few conflicts, the runs of
-/// dozens of clients must fit into one pause.
-const GROWTH_AFTER_SCAN: u32 = 8;
-/// Limits a long pause to `left * (left / HURRY_SCALE)`, where `left` is the time until the deadline.
-/// See `pause_after` for the reason.
-const HURRY_SCALE: Duration = Duration::from_secs(40);
-/// A transaction with a scan is starving if it has run this often, and has less than this time left.
-const STARVING_RUNS: u32 = 8;
-const STARVING_LEFT: Duration = Duration::from_secs(3);
-const PAUSE_STARVING: Duration = Duration::from_millis(1);
 /// A write that begins just before the deadline still gets this time, or its outcome would often be unknown.
 const WRITE_TIME_MIN: Duration = Duration::from_secs(1);
 
@@ -51,9 +44,18 @@ pub enum TransactionError {
     /// A request failed. The transaction may have been applied only if [`Error::effect`] is unknown.
     #[error(transparent)]
     Request(#[from] Error),
-    /// The function returned this error, and what it had read was current. Nothing was changed.
+    /// The function returned this error, or one of its additions is [`OutOfBounds`]. What it had read was current. Nothing was
+    /// changed.
     #[error(transparent)]
     Function(FunctionError),
+}
+
+impl TransactionError {
+    /// The key for which [`Transaction::add_within`] has made the transaction fail, if that is the cause.
+    pub fn out_of_bounds(&self) -> Option<&Key> {
+        let TransactionError::Function(error) = self else { return None };
+        error.downcast_ref::<OutOfBounds>().map(|failed| &failed.key)
+    }
 }
 
 /// The result of a transaction.
@@ -79,6 +81,10 @@ pub struct Transaction {
 struct Run {
     read: ReadSet,
     changes: BTreeMap<Key, Operation>,
+    /// The keys whose first change was an addition, in that order.
+    added_keys: Vec<Key>,
+    /// What the stored numbers must be within.
+    bounds: BTreeMap<Key, Bounds>,
     /// A read has failed, so the function could not do its work.
     has_failed_read: bool,
 }
@@ -86,10 +92,8 @@ struct Run {
 /// How a run ended.
 enum RunOutcome<T> {
     Committed(Committed<T>),
-    /// Another write has changed `subject`, such as a key or a range, since it was read. Nothing was changed.
-    Conflict {
-        subject: String,
-    },
+    /// Nothing was changed.
+    Conflict(Conflict),
 }
 
 impl Transaction {
@@ -126,6 +130,15 @@ impl Transaction {
 
         let run = self.run.locked();
         keys.iter().map(|key| run.value(key)).collect()
+    }
+
+    /// Reads a key with its time to live, as the first read of a run.
+    async fn get_stored(&self, key: &Key) -> Result<Option<StoredValue>> {
+        let read = self.kv.get_with_ttl(key.clone(), read_options_until(self.until)).await?;
+        let mut run = self.run.locked();
+        run.read.add_snapshot(read.answered.as_of);
+        run.read.add_key(key.clone(), read.found.clone().map(Versioned::from));
+        Ok(read.found)
     }
 
     /// Reads the keys of a range and their values, in order. Sees the changes of this transaction. If another write adds,
@@ -214,39 +227,83 @@ impl Transaction {
     }
 
     /// Adds to a number at the end of the transaction, as [`Kv::add`]. Several transactions can add to the same number at
-    /// once if their functions do not read it.
+    /// once if their functions do not read it. If many do, add to that key before any other.
     ///
     /// # Errors
     /// [`Error::NoSum`] if the function has changed the key before, and nothing can be added to that.
     pub fn add(&self, key: impl AsRef<[u8]>, amount: i64) -> Result<()> {
         let key = Key::copy_from_slice(key.as_ref());
         let mut run = self.run.locked();
+        let change = run.change_after_adding(&key, amount)?;
+        run.store_addition(change);
+        Ok(())
+    }
 
-        let change = match run.changes.get(&key) {
-            None => Operation::Add { key: key.clone(), amount },
-            Some(Operation::Add { amount: earlier, .. }) => {
-                let Some(amount) = earlier.checked_add(amount) else {
-                    return Err(Error::NoSum { key, reason: NoSum::OutOfRange });
-                };
-                Operation::Add { key: key.clone(), amount }
-            }
-            Some(Operation::Put { value, .. }) => {
-                Operation::Put { key: key.clone(), value: sum(&key, Some(value), amount)? }
-            }
-            Some(Operation::PutWithTtl { value, ttl, .. }) => {
-                Operation::PutWithTtl { key: key.clone(), value: sum(&key, Some(value), amount)?, ttl: *ttl }
-            }
-            Some(Operation::Delete { .. }) => {
-                Operation::Put { key: key.clone(), value: sum(&key, None, amount)? }
-            }
-        };
+    /// Like [`Transaction::add`], if the sum is within the bounds. That needs no read, so it causes no conflict. Otherwise, or if
+    /// the value is not a number, the whole transaction fails: see [`TransactionError::out_of_bounds`].
+    ///
+    /// # Errors
+    /// [`OutOfBounds`] at once if the function has put or deleted the key before. [`Error::Invalid`] if no number gives a sum
+    /// within the bounds.
+    pub fn add_within(
+        &self,
+        key: impl AsRef<[u8]>,
+        amount: i64,
+        bounds: Bounds,
+    ) -> Result<(), FunctionError> {
+        let key = Key::copy_from_slice(key.as_ref());
+        let mut run = self.run.locked();
+        let change = run.change_after_adding(&key, amount)?;
 
-        run.changes.insert(key, change);
+        match &change {
+            // The amount includes the earlier ones.
+            Operation::Add { amount, .. } => {
+                let stored = stored_bounds(bounds, *amount)?;
+                let earlier = run.bounds.entry(key).or_default();
+                *earlier = earlier.and(stored);
+            }
+            Operation::Put { value, .. } | Operation::PutWithTtl { value, .. }
+                if number::parse(value).is_some_and(|sum| bounds.contains(sum)) => {}
+            Operation::Put { .. } | Operation::PutWithTtl { .. } | Operation::Delete { .. } => {
+                return Err(OutOfBounds::new(key).into());
+            }
+        }
+        run.store_addition(change);
         Ok(())
     }
 }
 
 impl Run {
+    /// The change of a key that combines an addition with its earlier changes.
+    fn change_after_adding(&self, key: &Key, amount: i64) -> Result<Operation> {
+        let put = |value, ttl| Ok(Operation::put(key.clone(), sum(key, value, amount)?, ttl));
+        match self.changes.get(key) {
+            None => Ok(Operation::Add { key: key.clone(), amount }),
+            Some(Operation::Add { amount: earlier, .. }) => match earlier.checked_add(amount) {
+                Some(amount) => Ok(Operation::Add { key: key.clone(), amount }),
+                None => Err(Error::NoSum { key: key.clone(), reason: NoSum::OutOfRange }),
+            },
+            Some(Operation::Put { value, .. }) => put(Some(value), None),
+            Some(Operation::PutWithTtl { value, ttl, .. }) => put(Some(value), Some(*ttl)),
+            Some(Operation::Delete { .. }) => put(None, None),
+        }
+    }
+
+    /// What the function has read and changes.
+    fn contested(&self) -> Vec<Subject> {
+        let mut subjects: Vec<Subject> =
+            self.changes.keys().filter_map(|key| self.read.subject_of(key)).collect();
+        subjects.dedup();
+        subjects
+    }
+
+    fn store_addition(&mut self, change: Operation) {
+        let key = change.key().clone();
+        if self.changes.insert(key.clone(), change).is_none() {
+            self.added_keys.push(key);
+        }
+    }
+
     /// Whether the value of a key is known without a request. An addition still needs the stored number.
     fn is_known(&self, key: &Key) -> bool {
         let is_replaced = |change: &Operation| !matches!(change, Operation::Add { .. });
@@ -290,7 +347,7 @@ impl Run {
         until: Instant,
     ) -> Result<RunOutcome<T>, TransactionError> {
         let error = match returned {
-            Ok(returned) => return Ok(self.commit(returned, kv, until).await?),
+            Ok(returned) => return self.commit(returned, kv, until).await,
             Err(error) => error,
         };
         if self.has_failed_read {
@@ -299,42 +356,83 @@ impl Run {
 
         // An outdated value may have caused the error.
         match self.first_outdated(kv, until).await? {
-            Some(subject) => Ok(RunOutcome::Conflict { subject }),
+            Some(conflict) => Ok(RunOutcome::Conflict(conflict)),
             None => Err(classify_error(error)),
         }
     }
 
-    /// Applies the changes if everything that was read is current.
-    async fn commit<T>(self, returned: T, kv: &Kv, until: Instant) -> Result<RunOutcome<T>> {
+    /// Applies the changes if everything that was read is current, and all sums are within their bounds.
+    async fn commit<T>(
+        &self,
+        returned: T,
+        kv: &Kv,
+        until: Instant,
+    ) -> Result<RunOutcome<T>, TransactionError> {
         if self.changes.is_empty() {
-            if let Some(subject) = self.first_outdated(kv, until).await? {
-                return Ok(RunOutcome::Conflict { subject });
+            if let Some(conflict) = self.first_outdated(kv, until).await? {
+                return Ok(RunOutcome::Conflict(conflict));
             }
             let unchanged = Committed { returned, version: Timestamp::ZERO, numbers: BTreeMap::new() };
             return Ok(RunOutcome::Committed(unchanged));
         }
 
-        let left = until.saturating_duration_since(Instant::now());
-        let options = WriteOptions { id: None, deadline: Some(left.max(WRITE_TIME_MIN)) };
-        // Sorted by key, so that competing transactions begin in the same shard and one of them succeeds.
-        let operations: Vec<Mutation> = self.changes.into_values().map(Mutation::from).collect();
+        let operations = self.operations();
         let additions = operations.iter().filter(|change| change.adds());
         let number_keys: Vec<Key> = additions.map(|change| change.key().clone()).collect();
+        let mut requirements = self.read.requirements();
+        let read_count = requirements.len();
+        requirements.extend(self.bound_conditions().map(Requirement::Key));
 
-        let (written, numbers) = kv.mutate(self.read.requirements(), operations, options).await?;
-        match written.outcome {
+        let options = WriteOptions { id: None, deadline: Some(time_for_write(until)) };
+        let (written, numbers) = kv.mutate(requirements, operations, options).await?;
+        let failed = match written.outcome {
             Outcome::Done { version, .. } => {
                 let numbers = number_keys.into_iter().zip(numbers).collect();
-                Ok(RunOutcome::Committed(Committed { returned, version, numbers }))
+                return Ok(RunOutcome::Committed(Committed { returned, version, numbers }));
             }
-            Outcome::ConditionFailed { condition, .. } => {
-                Ok(RunOutcome::Conflict { subject: self.read.subject(condition as usize) })
-            }
+            Outcome::ConditionFailed { condition, .. } => condition as usize,
+        };
+
+        match self.read.conflict_at(failed) {
+            Some(conflict) => Ok(RunOutcome::Conflict(conflict)),
+            None => self.after_failed_bound(failed - read_count, kv, until).await,
         }
     }
 
-    /// Names the first key that another write has changed since it was read. One consistent snapshot needs no check.
-    async fn first_outdated(&self, kv: &Kv, until: Instant) -> Result<Option<String>> {
+    /// The changes in the order of the write. Writes share a key without waiting only in the shard of their first operation, so
+    /// that is the first addition without a read. The others are sorted, so that competing transactions begin in the same shard
+    /// and one of them succeeds.
+    fn operations(&self) -> Vec<Mutation> {
+        let is_addition = |key: &Key| matches!(self.changes.get(key), Some(Operation::Add { .. }));
+        let first = self.added_keys.iter().find(|key| is_addition(key) && !self.read.has(key));
+
+        let mut operations: Vec<Mutation> = self.changes.values().cloned().map(Mutation::from).collect();
+        operations.sort_by_key(|operation| Some(operation.key()) != first);
+        operations
+    }
+
+    fn bound_conditions(&self) -> impl Iterator<Item = KeyCondition> {
+        self.bounds.iter().flat_map(|(key, bounds)| KeyCondition::within(key, *bounds))
+    }
+
+    /// An amount may come from a read that was outdated when its bound failed, even if all reads were one snapshot. So the
+    /// failure stands only if they are still current afterwards.
+    async fn after_failed_bound<T>(
+        &self,
+        index: usize,
+        kv: &Kv,
+        until: Instant,
+    ) -> Result<RunOutcome<T>, TransactionError> {
+        let failed = self.bound_conditions().nth(index).ok_or_else(Error::reused_request_id)?;
+        let options = ReadOptions { deadline: Some(time_for_write(until)), ..ReadOptions::default() };
+        match self.read.outdated(&self.read_again(kv, options).await?) {
+            Some(conflict) if !is_injected("bound-fails-on-old-read") => Ok(RunOutcome::Conflict(conflict)),
+            Some(_) | None => Err(TransactionError::Function(OutOfBounds::new(failed.key().clone()).into())),
+        }
+    }
+
+    /// The first key that another write has changed since it was read. One consistent snapshot needs no check.
+    async fn first_outdated(&self, kv: &Kv, until: Instant) -> Result<Option<Conflict>> {
         if self.read.snapshots <= 1 {
             return Ok(None);
         }
@@ -349,7 +447,7 @@ impl Run {
         match self.read_again(kv, ReadOptions { read, ..read_options_until(until) }).await {
             Ok(current) => Ok(self.read.outdated(&current)),
             // All shards were idle for so long that the next write has ended the history of that timestamp.
-            Err(error) if error.is_history_lost() => Ok(Some("a shard".to_owned())),
+            Err(error) if error.is_history_lost() => Ok(Some(Conflict::Unknown)),
             Err(error) => Err(error),
         }
     }
@@ -390,72 +488,6 @@ fn range_before_gap(scan: &ScanOptions, gap: Option<&KeyRange>) -> KeyRange {
     }
 }
 
-impl Kv {
-    /// Runs a function that reads and changes keys. Either all of its changes are applied, at one moment at which
-    /// everything that it has read is current, or none. Otherwise the function runs again, until the deadline of the
-    /// client.
-    ///
-    /// The function can run several times, so it must have no other effects. While it runs, it can see values of
-    /// different moments, and must not panic because of them. It borrows what it needs, so it is not `async move`.
-    /// A transaction reads up to 1,000 keys, also with scans, and changes up to 1,000. To read a key that others may change meanwhile,
-    /// use [`Kv::get`] inside the function.
-    ///
-    /// # Errors
-    /// [`Error::Unavailable`] if other writes changed the keys in every run. [`Error::Unknown`] if the outcome of the
-    /// write was still unknown at the deadline. The write has been repeated with the same request id until then, and the
-    /// function does not run again.
-    ///
-    /// # Examples
-    /// ```no_run
-    #[doc = include_str!("examples/transaction.rs")]
-    /// ```
-    pub async fn transact<T, F>(
-        &self,
-        // Not `AsyncFnMut`: its future could not be spawned, since no bound can say that it is `Send`.
-        mut function: impl FnMut(Transaction) -> F,
-    ) -> Result<Committed<T>, TransactionError>
-    where
-        F: Future<Output = Result<T, FunctionError>>,
-    {
-        let until = Instant::now() + self.sender().deadline();
-        let mut runs = 0;
-        let mut last_conflict = None;
-
-        loop {
-            let began = Instant::now();
-            let is_near_deadline = began + WRITE_TIME_MIN > until;
-            let run = Arc::<Mutex<Run>>::default();
-            let returned = function(Transaction { kv: self.clone(), until, run: Arc::clone(&run) }).await;
-            let run = std::mem::take(&mut *run.locked());
-            let has_scanned = !run.read.ranges().is_empty();
-
-            let subject = match (run.end(returned, self, until).await, last_conflict) {
-                (Ok(RunOutcome::Committed(committed)), _) => return Ok(committed),
-                (Ok(RunOutcome::Conflict { subject }), _) => subject,
-                // The conflicts have left this run too little time, so report them as the cause.
-                (Err(TransactionError::Request(Error::Timeout { .. })), Some(conflict))
-                    if is_near_deadline =>
-                {
-                    return Err(TransactionError::Request(conflict));
-                }
-                (Err(error), _) => return Err(error),
-            };
-
-            runs += 1;
-            let reason = format!("other writes have changed it in each of {runs} runs; nothing was changed");
-            let conflict = Error::unavailable(subject, reason);
-
-            let left = until.saturating_duration_since(Instant::now());
-            let pause = pause_after(runs, began.elapsed(), has_scanned, left, self.sender().ids().jitter());
-            if pause >= left {
-                return Err(conflict.into());
-            }
-            last_conflict = Some(conflict);
-            sleep(pause).await;
-        }
-    }
-}
-
 /// The function may have returned the error of a request, or another one.
 fn classify_error(error: FunctionError) -> TransactionError {
     match error.downcast::<Error>() {
@@ -464,29 +496,14 @@ fn classify_error(error: FunctionError) -> TransactionError {
     }
 }
 
-/// The pause after a conflict. `took` is the duration of the last run, and `left` the time until the deadline.
-///
-/// - Failing runs delay the run that succeeds, most of all if they have scanned. So a pause is a multiple of `took`.
-/// - Pauses shrink toward the deadline, so that the transactions that have waited longest try most often.
-/// - The jitter reduces a pause by up to half, so that competing transactions do not collide again.
-fn pause_after(runs: u32, took: Duration, has_scanned: bool, left: Duration, jitter: f64) -> Duration {
-    // A run that begins directly after a conflict is just behind the next run of the winner, and nearly always loses. One that
-    // begins during the commit of the winner waits for it, and is then ahead. So the pause is a random part of a run.
-    if has_scanned && runs >= STARVING_RUNS && left < STARVING_LEFT {
-        return PAUSE_STARVING + took.min(PAUSE_QUICK_MAX).mul_f64(jitter);
-    }
-
-    let factor = if has_scanned { GROWTH_AFTER_SCAN.saturating_pow(runs - 1) } else { runs };
-    let deadline_limit = left.mul_f64(left.div_duration_f64(HURRY_SCALE).min(1.0));
-    let long = took.saturating_mul(factor).min(PAUSE_MAX).min(deadline_limit);
-    let quick = PAUSE_FIRST.saturating_mul(1 << (runs - 1).min(10)).min(PAUSE_QUICK_MAX);
-    long.max(quick).mul_f64(1.0 - jitter / 2.0)
-}
-
 fn sum(key: &Key, value: Option<&Value>, amount: i64) -> Result<Value> {
     let sum = number::add(value.map(|value| &value[..]), amount);
     let sum = sum.map_err(|reason| Error::NoSum { key: key.clone(), reason })?;
     Ok(sum.to_string().into())
+}
+
+fn time_for_write(until: Instant) -> Duration {
+    until.saturating_duration_since(Instant::now()).max(WRITE_TIME_MIN)
 }
 
 fn read_options_until(until: Instant) -> ReadOptions {

@@ -6,9 +6,12 @@
 use bytes::Bytes;
 
 use quorate_base::types::request::{
-    Answered, Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer,
+    Answered, KeyCondition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer,
 };
 use quorate_base::types::{Key, KeyRange, Value};
+
+/// Additions and their bounds have checks of their own, in the simulation.
+pub(crate) const NO_NUMBERS: &str = "no recorded workload adds to numbers";
 
 /// Microseconds since the start of the run. All clients use the same clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -79,19 +82,19 @@ pub fn value_left(operation: &Mutation) -> Option<&Value> {
     match operation {
         Mutation::Put { value, .. } | Mutation::PutWithTtl { value, .. } => Some(value),
         Mutation::Delete { .. } => None,
-        Mutation::Add { .. } | Mutation::AddWithTtl { .. } => unreachable!("no workload adds to numbers"),
+        Mutation::Add { .. } | Mutation::AddWithTtl { .. } => unreachable!("{NO_NUMBERS}"),
     }
 }
 
 /// The condition with this number. `None` if that is a range, or the write has fewer requirements.
-pub fn condition_at(write: &Write, number: u32) -> Option<&Condition> {
+pub fn condition_at(write: &Write, number: u32) -> Option<&KeyCondition> {
     write.conditions().find(|(own, _)| *own == number).map(|(_, condition)| condition)
 }
 
 /// The number of the first range of a write that requires this key to be absent.
 pub fn range_against(write: &Write, key: &Key) -> Option<u32> {
     let (number, _) = write.ranges().find(|(_, range)| range.contains(key))?;
-    write.conditions().all(|(_, condition)| condition.key() != key).then_some(number)
+    write.named_keys().all(|named| named != key).then_some(number)
 }
 
 /// A key or value as text, shortened.

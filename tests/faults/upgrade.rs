@@ -1,6 +1,6 @@
 //! Rolling upgrade: the nodes of a cluster with an earlier release are replaced one by one, while clients
 //! write, run transactions, and shards are split. If the earlier release lacks transactions that scan and
-//! read replicas, they are refused until the last node is upgraded.
+//! read replicas, they are refused until the last node is upgraded. So are additions with bounds.
 //! The clients use this library, and the commands of the earlier release work afterwards.
 //! This release restores the backups of the earlier one, which reads or refuses encrypted backups.
 //!
@@ -37,6 +37,7 @@ const THIS_RELEASE: &str = env!("CARGO_PKG_VERSION");
 const BEFORE_0_5: &str = "0.1.0";
 const BEFORE_0_6: [&str; 2] = [BEFORE_0_5, "0.5.0"];
 pub(crate) const BEFORE_0_7: [&str; 3] = [BEFORE_0_5, "0.5.0", "0.6.0"];
+const BOUNDED_ADDITION: &str = "add bounded 1 --at-most 5";
 const READ_REPLICA_RULE: &str = "rule set copied/ --read-replicas 1:region=eu";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -66,6 +67,7 @@ async fn a_cluster_is_upgraded_node_by_node_during_writes() {
             check_scan_refused(&rig).await;
             check_read_replicas_refused(&rig).await;
         }
+        check_bounds_refused(&rig).await;
         run(&rig.endpoints(), "rule set  --spread rack").await;
         let ended = rig.processes.terminate(node, READY).await.unwrap();
         assert_eq!(ended.code(), Some(0), "n{}", node + 1);
@@ -84,6 +86,7 @@ async fn a_cluster_is_upgraded_node_by_node_during_writes() {
     assert_eq!(kv.transact(book).await.unwrap().returned, 0, "a refused transaction has booked a seat");
     assert_eq!(kv.transact(book).await.unwrap().returned, 1);
     run(&rig.endpoints(), READ_REPLICA_RULE).await;
+    assert_eq!(run(&rig.endpoints(), BOUNDED_ADDITION).await.trim(), "1", "a refused addition was applied");
     stop.cancel();
     let transfers = transfers.await.unwrap();
     let balances = kv.batch_get(ACCOUNTS.map(Bytes::from).to_vec(), ReadOptions::default()).await.unwrap();
@@ -184,6 +187,19 @@ async fn check_scan_refused(rig: &Rig) {
         kv.transact(book).await.unwrap_err().to_string().contains("upgrade")
     })
     .await;
+}
+
+/// Each node refuses a bound, whichever release it runs.
+async fn check_bounds_refused(rig: &Rig) {
+    for node in ALL {
+        // On a busy machine, the short deadline can pass before the node has answered.
+        let (address, command) =
+            (rig.processes.client_address(node), format!("{BOUNDED_ADDITION} --timeout 1s"));
+        until("a bounded addition is told to upgrade", async || {
+            support::try_run(&address, &command).await.unwrap_err().1.contains("upgrade")
+        })
+        .await;
+    }
 }
 
 async fn check_read_replicas_refused(rig: &Rig) {

@@ -741,7 +741,15 @@ async fn internal_keys_of_etcd_clients_can_be_left_out() {
     let scanned = run_command(&cluster, &["scan", "--keys-only"]).await;
     assert_eq!((scanned.out(), scanned.err.as_str()), ("\\u{0}a\nz\n", ""));
     let reverse = run_command(&cluster, &["scan", "--keys-only", "--reverse", "--limit", "1"]).await;
-    assert_eq!((reverse.out(), reverse.err.as_str()), ("z\n", "there may be more keys: see --limit\n"));
+    let (hint, cursor) = reverse.err.trim().rsplit_once(' ').unwrap();
+    assert_eq!(
+        (reverse.out(), hint),
+        ("z\n", "there may be more keys: see --limit, or continue with --cursor")
+    );
+    let rest = run_command(&cluster, &["scan", "--keys-only", "--reverse", "--cursor", cursor]).await;
+    assert_eq!((rest.out(), rest.err.as_str()), ("\u{0}a\n", ""));
+    let outside = run_command(&cluster, &["scan", "--prefix", "z", "--cursor", cursor]).await;
+    assert!(outside.err.contains("cursor: must be"), "{}", outside.err);
     let internal = run_command(&cluster, &["scan", "--prefix", "\0etcd/", "--limit", "0"]).await;
     assert_eq!(internal.out().lines().count(), 201);
     let exported = run_command(&cluster, &["export", "--without-etcd"]).await;

@@ -31,7 +31,7 @@ use quorate::shard::quarantine::Quarantined;
 use quorate::shard::row::{MergeRole, Row};
 use quorate::shard::{Command, Seed, ShardMachine, ShardReader, Slots, command, merge, quarantine};
 use quorate::types::log::{LogEntry, Payload};
-use quorate::types::request::{Condition, Mutation, ReadKind, Versioned, Write, WriteKind, WriteOutcome};
+use quorate::types::request::{KeyCondition, Mutation, ReadKind, Versioned, Write, WriteKind, WriteOutcome};
 use quorate::types::shard::{Epoch, MergeAttempt, Replica, ShardDescriptor, Size};
 use quorate::types::{GroupId, Key, KeyRange, NodeId, Position, ReplicaId, RequestId, ShardId, Timestamp};
 use quorate::wire::request::{ConsistentSnapshot, Scan};
@@ -1182,7 +1182,7 @@ fn numbered(word: &str) -> ReplicaId {
 /// The parts of one write command.
 struct WriteWords {
     id: RequestId,
-    conditions: Vec<Condition>,
+    conditions: Vec<KeyCondition>,
     operations: Vec<Mutation>,
     range: Option<(KeyRange, u32)>,
 }
@@ -1232,13 +1232,13 @@ impl WriteWords {
     }
 }
 
-fn condition(word: &str) -> Condition {
+fn condition(word: &str) -> KeyCondition {
     if let Some((name, version)) = word.split_once('@') {
-        return Condition::Version { key: key(name), version: timestamp(version) };
+        return KeyCondition::Version { key: key(name), version: timestamp(version) };
     }
     match word.split_once('=') {
-        Some((name, content)) => Condition::Value { key: key(name), value: value(content) },
-        None => Condition::Exists { key: key(word) },
+        Some((name, content)) => KeyCondition::Value { key: key(name), value: value(content) },
+        None => KeyCondition::Exists { key: key(word) },
     }
 }
 

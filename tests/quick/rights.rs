@@ -16,7 +16,7 @@ use quorate::types::key::Anchor;
 use quorate::types::node::Member;
 use quorate::types::overview::Arrangement;
 use quorate::types::read::KeyHistory;
-use quorate::types::request::{Condition, Mutation, ReadKind, Requirement, Write, WriteKind};
+use quorate::types::request::{KeyCondition, Mutation, ReadKind, Requirement, Write, WriteKind};
 use quorate::types::rights::Rights;
 use quorate::types::shard::{Epoch, ShardDescriptor};
 use quorate::types::{
@@ -143,7 +143,7 @@ fn get(key: &'static str) -> KeyRequest {
 
 fn batch_get(keys: &[&'static str]) -> KeyRequest {
     let keys = keys.iter().map(|key| Key::from(*key)).collect();
-    KeyRequest::BatchGet(BatchGet { keys, read: ReadKind::Linearizable })
+    KeyRequest::BatchGet(BatchGet::new(keys, ReadKind::Linearizable))
 }
 
 fn scan(range: KeyRange) -> KeyRequest {
@@ -162,13 +162,13 @@ fn put(key: &'static str) -> Mutation {
     Mutation::Put { key: key.into(), value: "v".into() }
 }
 
-fn keys_written(conditions: Vec<Condition>, operations: Vec<Mutation>) -> KeyRequest {
+fn keys_written(conditions: Vec<KeyCondition>, operations: Vec<Mutation>) -> KeyRequest {
     KeyRequest::Write(Write { id: RequestId([1; 16]), kind: WriteKind::Keys { conditions, operations } })
 }
 
 fn range_checked(range: KeyRange, key: &'static str, operation: Mutation) -> KeyRequest {
     let requirements =
-        vec![Requirement::NoOtherKeys(range), Requirement::Key(Condition::Exists { key: key.into() })];
+        vec![Requirement::NoOtherKeys(range), Requirement::Key(KeyCondition::Exists { key: key.into() })];
     KeyRequest::Write(Write { id: RequestId([1; 16]), kind: WriteKind::of(requirements, vec![operation]) })
 }
 
@@ -226,7 +226,7 @@ fn every_key_of_a_request_needs_a_right() {
     let keys = vec![grant(b"r/", true, false), grant(b"w/", false, true)];
     let role = AccessRole { name: "r".parse().unwrap(), keys, level: Level::Operate };
     let ann = subject(Rights::of([role].iter()));
-    let exists = |key: &'static str| vec![Condition::Exists { key: key.into() }];
+    let exists = |key: &'static str| vec![KeyCondition::Exists { key: key.into() }];
     let allowed = [
         get("r/1"),
         key_history("r/1"),
@@ -250,6 +250,7 @@ fn every_key_of_a_request_needs_a_right() {
         scan(KeyRange { start: "r/5".into(), end: Some("s".into()) }),
         keys_written(Vec::new(), vec![put("w/1"), put("r/1")]),
         keys_written(exists("w/1"), vec![put("w/1")]),
+        keys_written(vec![KeyCondition::AtLeast { key: "w/1".into(), bound: 1 }], vec![put("w/1")]),
         range_checked(KeyRange { start: "r/5".into(), end: Some("s".into()) }, "r/1", put("w/1")),
         range_checked(KeyRange::of_prefix(b"w/"), "r/1", put("w/1")),
         range_checked(KeyRange::of_prefix(b"r/"), "w/1", put("w/1")),

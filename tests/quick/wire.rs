@@ -35,7 +35,7 @@ use quorate::types::node::{Identity, JoiningNode, Member};
 use quorate::types::placement::{Changes, PlacementAnswer, PlacementCommand, ReportReply};
 use quorate::types::read::{HistoryPage, KeyHistory};
 use quorate::types::request::{
-    Answered, Condition, KeyValue, KeyVersion, Mutation, ReadKind, Requirement, Versioned, Write,
+    Answered, KeyCondition, KeyValue, KeyVersion, Mutation, ReadKind, Requirement, Versioned, Write,
     WriteAnswer, WriteKind,
 };
 use quorate::types::shard::{Epoch, HashAtPosition, Replica, RollingHash, ShardDescriptor};
@@ -846,9 +846,9 @@ async fn pair_over_relay() -> (Node, Relay, Arc<dyn Service>) {
 fn one_of_each_request() -> Vec<Request> {
     let key = || Bytes::from_static(b"k");
     let conditions = vec![
-        Condition::Version { key: key(), version: Timestamp(4) },
-        Condition::Value { key: key(), value: Bytes::from_static(b"v") },
-        Condition::Exists { key: key() },
+        KeyCondition::Version { key: key(), version: Timestamp(4) },
+        KeyCondition::Value { key: key(), value: Bytes::from_static(b"v") },
+        KeyCondition::Exists { key: key() },
     ];
     let operations = vec![
         Mutation::Put { key: key(), value: Bytes::from_static(b"v2") },
@@ -857,7 +857,7 @@ fn one_of_each_request() -> Vec<Request> {
     let requirements = vec![
         Requirement::NoOtherKeys(KeyRange::of_prefix(b"k")),
         Requirement::NoOtherKeys(KeyRange::ALL),
-        Requirement::Key(Condition::Exists { key: key() }),
+        Requirement::Key(KeyCondition::Exists { key: key() }),
     ];
     let range = KeyRange { start: Bytes::from_static(b"a"), end: None };
     let scan = Scan {
@@ -913,6 +913,7 @@ fn one_of_each_request() -> Vec<Request> {
         Request::Keys(KeyRequest::BatchGet(BatchGet {
             keys: vec![key(), "absent".into()],
             read: ReadKind::Follower,
+            delays_writes: true,
         })),
         Request::Keys(KeyRequest::Scan(scan)),
         write(WriteKind::WithRanges { requirements, operations: operations.clone() }),

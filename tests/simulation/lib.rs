@@ -18,6 +18,7 @@ pub mod net;
 pub mod processors;
 pub mod reverts;
 pub mod run;
+pub mod sales;
 pub mod seats;
 pub mod seeds;
 pub mod slowness;

@@ -56,6 +56,7 @@ use super::fault::{
 use super::locks::{self, Locks};
 use super::net::{CLIENTS, LinkState, Net};
 use super::reverts::{self, Reverts};
+use super::sales::{self, Sales};
 use super::seats::{self, Seats};
 use super::seeds;
 use super::slowness::{self, Slowness};
@@ -240,6 +241,7 @@ impl Run {
         let (locks, weak_reads) = (Locks::start(&target), WeakReads::start(&target));
         let (counters, crowds) = (Counters::start(&target), Crowds::start(&target));
         let (seats, reverts) = (Seats::start(&target), Reverts::start(&target));
+        let sales = Sales::start(&target);
         // Their keyspace adds two shards, and nearly doubles the time of a run.
         if self.seed % 100 < 10 {
             self.cluster.lists.start();
@@ -298,6 +300,7 @@ impl Run {
         standby.stop().await.into_iter().for_each(|violation| self.watch.report(violation));
         locks.stop().into_iter().chain(weak_reads.stop()).for_each(|violation| self.watch.report(violation));
         counters.stop().into_iter().chain(crowds.stop()).for_each(|violation| self.watch.report(violation));
+        sales.stop().into_iter().for_each(|violation| self.watch.report(violation));
         self.cluster.lists.stop().into_iter().for_each(|violation| self.watch.report(violation));
         let history = mix.stop().await;
         let sums = bank.stop().await.into_iter();
@@ -314,7 +317,8 @@ impl Run {
                 !slowness::is_of_probe(key) && !reverts::is_own(key) && in_etcd_keyspace(key).is_none()
             });
             let overbooked = seats::take_seats(&mut copy.keys);
-            let violation = bank::take_accounts(&mut copy.keys).or(overbooked)?;
+            let oversold = sales::take_numbers(&mut copy.keys);
+            let violation = bank::take_accounts(&mut copy.keys).or(overbooked).or(oversold)?;
             Some(format!("copy at {}: {violation}", copy.at))
         });
         sums.chain(copied).for_each(|violation| self.watch.report(violation));

@@ -1,7 +1,7 @@
 //! Evaluates any request that the writer orders, and makes the native write for it. Pure.
 
 use quorate_base::types::key::REQUEST_BYTES_MAX;
-use quorate_base::types::request::{Condition, Mutation, WriteKind};
+use quorate_base::types::request::{KeyCondition, Mutation, WriteKind};
 use quorate_base::types::{Key, Timestamp, Value};
 
 use crate::etcd::names::{Change, Lease};
@@ -167,8 +167,8 @@ pub fn native_write(
         None => Mutation::Delete { key },
     });
     let conditions = vec![
-        Condition::Version { key: names::token(), version: token },
-        Condition::Exists { key: names::revision(revision) },
+        KeyCondition::Version { key: names::token(), version: token },
+        KeyCondition::Exists { key: names::revision(revision) },
     ];
     Ok((WriteKind::Keys { conditions, operations: operations.collect() }, changed))
 }

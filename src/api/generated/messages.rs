@@ -142,6 +142,11 @@ pub struct BatchGetRequest {
     /// Permits an answer that is not linearizable. Cannot be combined with READ_KIND_FOLLOWER. Default: as read says.
     #[prost(message, optional, tag = "5")]
     pub freshness: ::core::option::Option<Freshness>,
+    /// For a transaction that keeps losing against writes without a read. Before the read, the node lets such writes of the keys
+    /// end, and then delays further ones for 250 ms, or until a write with a condition on the version or value has its result.
+    /// No result depends on it. Ignored for keys that the caller may not write, and by nodes up to 0.8.0. Default: false.
+    #[prost(bool, tag = "6")]
+    pub delay_writes: bool,
 }
 /// The result for one key of a BatchGetRequest.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -274,7 +279,7 @@ pub struct Condition {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
     /// The condition. Exactly one field must be set.
-    #[prost(oneof = "condition::Must", tags = "2, 3, 4, 5")]
+    #[prost(oneof = "condition::Must", tags = "2, 3, 4, 5, 6, 7")]
     pub must: ::core::option::Option<condition::Must>,
 }
 /// Nested message and enum types in `Condition`.
@@ -297,6 +302,14 @@ pub mod condition {
         /// UNAVAILABLE until all nodes have a version that supports it; an earlier node refuses the empty key.
         #[prost(message, tag = "5")]
         NoOtherKeys(super::KeyRange),
+        /// The number that the key has is at least this. An absent key counts as 0, and so does an expired counter that the write
+        /// begins again. A value that is not a number fails. To keep the sum of an addition at or above a bound, send the bound minus
+        /// the amount. UNAVAILABLE until all nodes have a version that supports it; an earlier node refuses the field must as not set.
+        #[prost(sint64, tag = "6")]
+        AtLeast(i64),
+        /// The same for a number that is at most this. Neither bound names its key for no_other_keys.
+        #[prost(sint64, tag = "7")]
+        AtMost(i64),
     }
 }
 /// A change of one key.
@@ -394,8 +407,9 @@ pub struct WriteRequest {
     /// Up to 1,000 conditions on keys, and up to 16 on ranges. If one does not hold, nothing is changed.
     #[prost(message, repeated, tag = "1")]
     pub conditions: ::prost::alloc::vec::Vec<Condition>,
-    /// 1 to 1,000 operations; at most one for each key. Writes of the same keys in several shards disturb each other
-    /// less if their operations are in the same order.
+    /// 1 to 1,000 operations; at most one for each key. If many writes to several shards change one key, put its operation first.
+    /// They then do not wait for each other, unless they have a condition on its version or value. Keep the other
+    /// operations in the same order in all writes.
     #[prost(message, repeated, tag = "2")]
     pub operations: ::prost::alloc::vec::Vec<Operation>,
     /// Identifies the write; see PutRequest.request_id.
@@ -7456,6 +7470,9 @@ pub struct HoldKeysRequest {
     /// Whether the read has ended, so that writes continue at once.
     #[prost(bool, tag = "3")]
     pub release: bool,
+    /// Instead of holding the keys, does what BatchGetRequest.delay_writes says.
+    #[prost(bool, tag = "4")]
+    pub delay_writes: bool,
 }
 /// The response to HoldKeysRequest.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -22,6 +22,8 @@ pub mod etcd_json;
 pub mod identity;
 #[doc(hidden)]
 pub mod convert;
+#[doc(hidden)]
+pub mod cursor;
 pub mod status;
 pub mod output;
 pub mod codec;

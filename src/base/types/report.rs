@@ -48,7 +48,7 @@ pub struct NodeReport {
 }
 
 /// The feature level of this program.
-pub const FEATURE_LEVEL: u32 = 9;
+pub const FEATURE_LEVEL: u32 = 10;
 /// The lowest feature level of a node that works in one cluster with this program.
 pub const FEATURE_LEVEL_MIN: u32 = 7;
 /// The first release with [`FEATURE_LEVEL_MIN`]. It has no version number of its own.
@@ -57,6 +57,8 @@ pub const RELEASE_MIN: &str = "8c7a7db";
 pub const RANGE_FEATURE_LEVEL: u32 = 8;
 /// The first feature level with read replicas. Earlier programs would make them voters.
 pub const READ_REPLICA_FEATURE_LEVEL: u32 = 9;
+/// The first feature level with conditions on numbers, and with delays of writes for a transaction.
+pub const BOUND_FEATURE_LEVEL: u32 = 10;
 
 /// The state of a shard, as reported by its leader.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::id::{ReplicaId, RequestId, ShardId};
 use crate::types::key::{Key, KeyRange, Value};
 use crate::types::list;
-use crate::types::number::NoSum;
+use crate::types::number::{self, Bounds, NoSum};
 use crate::types::timestamp::Timestamp;
 use crate::types::ttl::Ttl;
 
@@ -56,17 +56,104 @@ impl Condition {
 
     /// Bytes of its key and value.
     pub fn bytes(&self) -> usize {
-        match self {
-            Condition::Value { key, value } => key.len() + value.len(),
-            Condition::Version { key, .. } | Condition::Exists { key } => key.len(),
+        KeyCondition::from(self.clone()).bytes()
+    }
+}
+
+/// A condition on one key, as nodes send it and as the log stores it. It has the cases of [`Condition`], which programs match
+/// and which therefore cannot grow, and later ones. Cases are stored by position: add new ones at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeyCondition {
+    /// See [`Condition::Version`].
+    Version { key: Key, version: Timestamp },
+    /// See [`Condition::Value`].
+    Value { key: Key, value: Value },
+    /// See [`Condition::Exists`].
+    Exists { key: Key },
+    /// The key has a number that is at least the bound. An absent key counts as 0.
+    AtLeast { key: Key, bound: i64 },
+    /// The same for a number that is at most the bound.
+    AtMost { key: Key, bound: i64 },
+}
+
+impl From<Condition> for KeyCondition {
+    fn from(condition: Condition) -> KeyCondition {
+        match condition {
+            Condition::Version { key, version } => KeyCondition::Version { key, version },
+            Condition::Value { key, value } => KeyCondition::Value { key, value },
+            Condition::Exists { key } => KeyCondition::Exists { key },
         }
     }
 }
 
-/// A condition of any kind. [`Condition`] cannot grow, because programs match its cases.
+impl KeyCondition {
+    /// The conditions under which the stored number of a key is within bounds.
+    pub fn within(key: &Key, bounds: Bounds) -> impl Iterator<Item = KeyCondition> + use<> {
+        let lower = bounds.lowest().map(|bound| KeyCondition::AtLeast { key: key.clone(), bound });
+        let upper = bounds.highest().map(|bound| KeyCondition::AtMost { key: key.clone(), bound });
+        lower.into_iter().chain(upper)
+    }
+
+    /// The key to check.
+    pub fn key(&self) -> &Key {
+        match self {
+            KeyCondition::Version { key, .. }
+            | KeyCondition::Value { key, .. }
+            | KeyCondition::Exists { key }
+            | KeyCondition::AtLeast { key, .. }
+            | KeyCondition::AtMost { key, .. } => key,
+        }
+    }
+
+    /// The same condition on another key.
+    pub fn with_key(self, key: Key) -> KeyCondition {
+        match self {
+            KeyCondition::Version { version, .. } => KeyCondition::Version { key, version },
+            KeyCondition::Value { value, .. } => KeyCondition::Value { key, value },
+            KeyCondition::Exists { .. } => KeyCondition::Exists { key },
+            KeyCondition::AtLeast { bound, .. } => KeyCondition::AtLeast { key, bound },
+            KeyCondition::AtMost { bound, .. } => KeyCondition::AtMost { key, bound },
+        }
+    }
+
+    /// Whether it requires one version or value, so that any other change of the key makes it fail.
+    pub fn is_exact(&self) -> bool {
+        matches!(self, KeyCondition::Version { .. } | KeyCondition::Value { .. })
+    }
+
+    /// Whether it is a condition on a number.
+    pub fn is_bound(&self) -> bool {
+        matches!(self, KeyCondition::AtLeast { .. } | KeyCondition::AtMost { .. })
+    }
+
+    /// Whether it holds for a key with this version and value. An absent key has the version `ZERO` and no value.
+    pub fn holds(&self, actual: Timestamp, stored: Option<&[u8]>) -> bool {
+        let stored_number = || number::add(stored, 0);
+        match self {
+            KeyCondition::Version { version, .. } => actual == *version,
+            KeyCondition::Value { value, .. } => stored == Some(&value[..]),
+            KeyCondition::Exists { .. } => actual != Timestamp::ZERO,
+            KeyCondition::AtLeast { bound, .. } => stored_number().is_ok_and(|number| number >= *bound),
+            KeyCondition::AtMost { bound, .. } => stored_number().is_ok_and(|number| number <= *bound),
+        }
+    }
+
+    /// Whether [`KeyCondition::holds`] looks at the value, and not only at the version.
+    pub fn needs_value(&self) -> bool {
+        !matches!(self, KeyCondition::Version { .. } | KeyCondition::Exists { .. })
+    }
+
+    /// Bytes of its key and value.
+    pub fn bytes(&self) -> usize {
+        let value_bytes = if let KeyCondition::Value { value, .. } = self { value.len() } else { 0 };
+        self.key().len() + value_bytes
+    }
+}
+
+/// A condition on a key or on a range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Requirement {
-    Key(Condition),
+    Key(KeyCondition),
     /// The range has no key except those that other conditions of the write name.
     NoOtherKeys(KeyRange),
 }
@@ -74,8 +161,14 @@ pub enum Requirement {
 /// Most requirements on ranges in one write.
 pub const RANGES_MAX: usize = 16;
 
+impl From<Condition> for Requirement {
+    fn from(condition: Condition) -> Requirement {
+        Requirement::Key(condition.into())
+    }
+}
+
 impl Requirement {
-    pub fn condition(&self) -> Option<&Condition> {
+    pub fn condition(&self) -> Option<&KeyCondition> {
         if let Requirement::Key(condition) = self { Some(condition) } else { None }
     }
 
@@ -225,10 +318,11 @@ impl Mutation {
 /// The content of a write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriteKind {
-    /// Changes keys atomically if all conditions hold. Contains at least one operation.
+    /// Changes keys atomically if all conditions hold. Contains at least one operation, unless a node only checks
+    /// conditions.
     Keys {
         #[serde(deserialize_with = "list::inner")]
-        conditions: Vec<Condition>,
+        conditions: Vec<KeyCondition>,
         #[serde(deserialize_with = "list::inner")]
         operations: Vec<Mutation>,
     },
@@ -274,7 +368,7 @@ impl Write {
     pub fn bytes(&self) -> usize {
         match &self.kind {
             WriteKind::Keys { conditions, operations } => {
-                let conditions = conditions.iter().map(Condition::bytes);
+                let conditions = conditions.iter().map(KeyCondition::bytes);
                 conditions.chain(operations.iter().map(Mutation::bytes)).sum()
             }
             WriteKind::Range { range, .. } => range.start.len(),
@@ -295,8 +389,8 @@ impl Write {
     }
 
     /// The conditions on single keys, each with its number among all requirements.
-    pub fn conditions(&self) -> impl Iterator<Item = (u32, &Condition)> {
-        let plain: &[Condition] =
+    pub fn conditions(&self) -> impl Iterator<Item = (u32, &KeyCondition)> {
+        let plain: &[KeyCondition] =
             if let WriteKind::Keys { conditions, .. } = &self.kind { conditions } else { &[] };
         let mixed = (0..).zip(self.requirements()).filter_map(|(number, it)| Some((number, it.condition()?)));
         (0..).zip(plain).chain(mixed)
@@ -305,6 +399,15 @@ impl Write {
     /// The ranges that must have no other keys, each with its number among all requirements.
     pub fn ranges(&self) -> impl Iterator<Item = (u32, &KeyRange)> {
         (0..).zip(self.requirements()).filter_map(|(number, it)| Some((number, it.range()?)))
+    }
+
+    /// The keys that its ranges may have. A bound names no key, since it also holds for an absent one.
+    pub fn named_keys(&self) -> impl Iterator<Item = &Key> {
+        self.conditions().filter(|(_, condition)| !condition.is_bound()).map(|(_, condition)| condition.key())
+    }
+
+    pub fn has_bounds(&self) -> bool {
+        self.conditions().any(|(_, condition)| condition.is_bound())
     }
 
     pub fn has_ranges(&self) -> bool {
@@ -331,8 +434,8 @@ impl Write {
     /// The key under which a shard searches for an earlier attempt.
     pub fn first_key(&self) -> &Key {
         match &self.kind {
-            WriteKind::Keys { operations, .. } | WriteKind::WithRanges { operations, .. } => {
-                operations[0].key()
+            WriteKind::Keys { .. } | WriteKind::WithRanges { .. } => {
+                self.keys().next().expect("a write of keys has at least one")
             }
             WriteKind::Range { range, .. } => &range.start,
         }

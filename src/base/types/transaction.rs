@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::id::{RequestId, ShardId};
 use crate::types::key::{Key, KeyRange};
 use crate::types::list;
-use crate::types::request::{Condition, Mutation, WriteOutcome};
+use crate::types::request::{KeyCondition, Mutation, WriteOutcome};
 use crate::types::timestamp::Timestamp;
 
 /// One attempt to write keys in several shards. It can commit only in this shard and this term. No attempt is ever
@@ -34,7 +34,7 @@ impl fmt::Display for Attempt {
 }
 
 /// A condition and its number in the request.
-pub type NumberedCondition = (u32, Condition);
+pub type NumberedCondition = (u32, KeyCondition);
 
 /// The part of a write in one shard.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -50,6 +50,10 @@ impl Part {
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         let conditions = self.conditions.iter().map(|(_, condition)| condition.key());
         self.operations.iter().map(Mutation::key).chain(conditions)
+    }
+
+    pub fn has_bounds(&self) -> bool {
+        self.conditions.iter().any(|(_, condition)| condition.is_bound())
     }
 
     /// Bytes of all keys and values.

@@ -1,12 +1,62 @@
 //! Reads a range page by page.
 
-use futures::stream::{BoxStream, StreamExt};
+use std::collections::BTreeMap;
+use std::fmt;
 
-use quorate_api::error::Result;
+use futures::stream::{BoxStream, StreamExt, TryStreamExt};
+
+use quorate_api::error::{Error, Result};
+use quorate_api::wire::cursor;
 use quorate_api::wire::request::{ConsistentSnapshot, KeyRequest, Page, Scan};
-use quorate_base::types::{Key, KeyRange, Timestamp};
+use quorate_base::types::request::KeyValue;
+use quorate_base::types::{Key, KeyRange, Timestamp, Ttl};
 
-use super::{Kv, ScanOptions};
+use super::{Kv, ReadOptions, ScanOptions};
+
+/// The number of keys in a [`KeyPage`] of a scan without a limit.
+const PAGE_KEYS_DEFAULT: u64 = 100;
+
+/// One page of a list that a user reads, see [`Kv::page`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeyPage {
+    /// The keys, with their values.
+    pub items: Vec<KeyValue>,
+    /// The times to live of those that have one.
+    pub ttls: BTreeMap<Key, Ttl>,
+    /// The cursor for the next page, which can be empty. `None` at the end of the range.
+    pub cursor: Option<String>,
+}
+
+/// Where a scan continues. For the commands. Any release can change it.
+#[doc(hidden)]
+#[derive(Debug, Clone)]
+pub struct Cursor {
+    pub rest: KeyRange,
+    /// The position in a hash keyspace.
+    pub resume: Option<Key>,
+}
+
+impl Cursor {
+    /// Refuses a cursor that would lead out of the range.
+    pub fn decode(text: &str, range: &KeyRange) -> Result<Cursor> {
+        let decoded = cursor::Cursor::decode(text, std::slice::from_ref(range))?;
+        let (rest, resume) = decoded.rest().ok_or_else(cursor::Cursor::invalid)?;
+        Ok(Cursor { rest, resume })
+    }
+
+    /// `None` if this page is the last one of its range.
+    pub fn after(page: &Page) -> Option<Cursor> {
+        let rest = page.rest.clone().filter(|rest| !rest.is_empty())?;
+        Some(Cursor { rest, resume: page.unordered.as_ref().and_then(|it| it.resume.clone()) })
+    }
+}
+
+impl fmt::Display for Cursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&cursor::Cursor::at(&self.rest, self.resume.clone()).encode())
+    }
+}
 
 impl Kv {
     /// Reads a range in key order, page by page. A page is requested after the previous one was consumed, so
@@ -15,23 +65,64 @@ impl Kv {
     /// an error the stream ends, and all keys before it have been returned. In a hash keyspace, keys are
     /// returned bucket by bucket ([`Page::unordered`]).
     pub fn scan(&self, scan: ScanOptions) -> BoxStream<'static, Result<Page>> {
-        self.scan_from(scan, None)
+        self.scan_from(scan, None, None)
     }
 
     /// Like [`Kv::scan`], but reads all shards at the timestamp `at`. Their last timestamps must have reached
     /// it: [`Snapshots`](crate::Snapshots) ensures that.
     pub fn scan_at(&self, scan: ScanOptions, at: Timestamp) -> BoxStream<'static, Result<Page>> {
-        self.scan_from(scan, Some(at))
+        self.scan_from(scan, Some(at), None)
     }
 
-    fn scan_from(&self, scan: ScanOptions, at: Option<Timestamp>) -> BoxStream<'static, Result<Page>> {
+    /// Like [`Kv::scan`], from the position of a [`Cursor`] in a hash keyspace. For the commands. Any release can change it.
+    #[doc(hidden)]
+    pub fn scan_resuming(&self, scan: ScanOptions, resume: Option<Key>) -> BoxStream<'static, Result<Page>> {
+        self.scan_from(scan, None, resume)
+    }
+
+    /// Reads [`ScanOptions::limit`] keys, or 100, from the start of the range or from the cursor of the page before.
+    /// A cursor is safe in a URL, and never expires: each page shows the keys as they are then. Cancel-safe.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a cursor that is damaged, or would lead out of the range.
+    pub async fn page(&self, mut scan: ScanOptions, cursor: Option<&str>) -> Result<KeyPage> {
+        let mut resume = None;
+        if let Some(text) = cursor {
+            Cursor { rest: scan.range, resume } = Cursor::decode(text, &scan.range)?;
+        }
+        if *scan.limit.get_or_insert(PAGE_KEYS_DEFAULT) == 0 {
+            return Err(Error::invalid("limit", "must be at least 1"));
+        }
+
+        let mut all = KeyPage::default();
+        let mut pages = self.scan_resuming(scan, resume);
+        while let Some(page) = pages.try_next().await? {
+            all.cursor = Cursor::after(&page).map(|cursor| cursor.to_string());
+            all.items.extend(page.items);
+            all.ttls.extend(page.ttls);
+        }
+        Ok(all)
+    }
+
+    /// The number of keys in a range. It reads them all, without their values. Cancel-safe.
+    pub async fn count(&self, range: KeyRange, options: ReadOptions) -> Result<u64> {
+        let pages = self.scan(ScanOptions { keys_only: true, options, ..ScanOptions::of(range) });
+        pages.try_fold(0, |count, page| async move { Ok(count + page.items.len() as u64) }).await
+    }
+
+    fn scan_from(
+        &self,
+        scan: ScanOptions,
+        at: Option<Timestamp>,
+        resume: Option<Key>,
+    ) -> BoxStream<'static, Result<Page>> {
         let state = Some(ScanState {
             kv: self.for_one_cluster(),
             keys_left: scan.limit,
             range: scan.range.clone(),
             at,
             snapshot: at.map(ConsistentSnapshot::at),
-            resume: None,
+            resume,
             scan,
         });
 

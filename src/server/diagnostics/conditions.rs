@@ -16,13 +16,16 @@ pub struct Conditions {
 }
 
 impl Conditions {
-    /// Counts a write of stored keys, if it has conditions.
+    /// Counts a write of stored keys, if it has conditions. Bounds do not count: one that fails is no conflict.
     pub(crate) fn count_write(&self, write: &Write, answer: &WriteAnswer) {
-        let keys = write.conditions().map(|(number, condition)| (number, condition.key()));
+        let conditions = write.conditions().filter(|(_, condition)| !condition.is_bound());
+        let keys = conditions.map(|(number, condition)| (number, condition.key()));
         let mut keys = keys.chain(write.ranges().map(|(number, range)| (number, &range.start)));
         match answer {
             WriteAnswer::ConditionFailed { condition, .. } => {
-                self.count(keys.find(|(number, _)| number == condition).map(|(_, key)| key));
+                if let Some((_, key)) = keys.find(|(number, _)| number == condition) {
+                    self.count(Some(key));
+                }
             }
             WriteAnswer::Done { .. } if keys.next().is_some() => self.count(None),
             WriteAnswer::Done { .. } => {}

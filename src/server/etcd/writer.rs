@@ -19,7 +19,7 @@ use quorate_api::etcd::names::Lease;
 use quorate_api::etcd::overlay::View;
 use quorate_api::etcd::{command, names};
 use quorate_base::env::tasks::{TaskResult, offload};
-use quorate_base::types::request::{Condition, Mutation, WriteAnswer, WriteKind};
+use quorate_base::types::request::{KeyCondition, Mutation, WriteAnswer, WriteKind};
 use quorate_base::types::{KeyRange, Timestamp};
 use quorate_cluster::node::replicas::replica::Replica;
 use quorate_cluster::raft::Leadership;
@@ -158,9 +158,9 @@ impl Writer {
             operations.push(Mutation::Put { key: names::compacted(), value: names::encode(&revision) });
         }
 
-        let holds_token = Condition::Version { key: names::token(), version: token };
+        let holds_token = KeyCondition::Version { key: names::token(), version: token };
         // A backup that is being restored writes this key first.
-        let unused = Condition::Version { key: names::compacted(), version: Timestamp::ZERO };
+        let unused = KeyCondition::Version { key: names::compacted(), version: Timestamp::ZERO };
         self.write(replica, vec![holds_token, unused], operations).await?;
         Ok(revision)
     }
@@ -176,7 +176,7 @@ impl Writer {
     async fn write(
         &self,
         replica: &Replica,
-        conditions: Vec<Condition>,
+        conditions: Vec<KeyCondition>,
         operations: Vec<Mutation>,
     ) -> Result<Timestamp> {
         let kind = WriteKind::Keys { conditions, operations };

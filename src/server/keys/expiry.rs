@@ -15,7 +15,7 @@ use quorate_api::error::{Error, Result};
 use quorate_base::env::rng::Randomness;
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::{TaskResult, offload, spawn};
-use quorate_base::types::request::{Condition, Mutation, Write, WriteKind};
+use quorate_base::types::request::{KeyCondition, Mutation, Write, WriteKind};
 use quorate_base::types::{Key, KeyRange, ReplicaId, RequestId, Timestamp};
 use quorate_cluster::node::replicas::replica::Replica;
 use quorate_storage::shard::expiry::{Expiries, TimesLeft};
@@ -203,7 +203,7 @@ async fn delete_due(host: &Host, replica: &Replica, expiries: &mut Expiries) -> 
 
 async fn delete(host: &Host, replica: &Replica, key: &Key, version: Timestamp) -> Result<()> {
     let now = replica.answered(Timestamp::ZERO).timestamp;
-    let conditions = vec![Condition::Version { key: key.clone(), version }];
+    let conditions = vec![KeyCondition::Version { key: key.clone(), version }];
     let kind = WriteKind::Keys { conditions, operations: vec![Mutation::Delete { key: key.clone() }] };
     let write = Write { id: RequestId::new(now.wall_ms().saturating_sub(1), Randomness.bytes()), kind };
     host.check_space(replica, &write)?;

@@ -19,18 +19,22 @@ use tokio::time::{Instant, timeout_at};
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::convert::kv::check_batch_answer;
 use quorate_api::wire::request::{
-    BatchGet, ConsistentSnapshot, Get, HoldKeys, InternalRequest, KeyRequest, KeyResponse, ReadChanges, Scan,
-    TypedRequest,
+    BatchGet, ConsistentSnapshot, Get, HoldAction, HoldKeys, InternalRequest, KeyRequest, KeyResponse,
+    ReadChanges, Scan, TypedRequest,
 };
 use quorate_base::env::rng::Randomness;
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::{maybe_preempt, offload};
+use quorate_base::injected::is_injected;
 use quorate_base::types::node::DiskSpace;
+use quorate_base::types::report::BOUND_FEATURE_LEVEL;
 use quorate_base::types::request::{ReadKind, Write, WriteAnswer};
+use quorate_base::types::rights::KeyAccess;
 use quorate_base::types::{Key, KeyRange, RequestId, Timestamp, number};
 use quorate_client::batch_read::BatchRead;
 use quorate_cluster::node::replicas::key_waits::HOLD_MAX;
 use quorate_cluster::node::replicas::replica::Replica;
+use quorate_cluster::node::replicas::reservations::Claim;
 use quorate_storage::shard::repetition;
 
 use crate::access::rights::AuthorizedRequest;
@@ -46,6 +50,8 @@ use crate::request::repeat::{Repeatable, repeat};
 
 /// Attempts of a batch read before it delays writes of its keys.
 const ATTEMPTS_WITHOUT_HOLD: usize = 2;
+/// Most keys whose writes one read delays for a transaction. Each costs a request and a log entry.
+const DELAYED_KEYS_MAX: usize = 16;
 
 /// Answers a request for stored keys if the caller has the right.
 pub(crate) fn serve_keys<'a>(
@@ -111,6 +117,10 @@ fn check_available(host: &Host, request: &KeyRequest) -> Result<()> {
         if write.has_ranges() {
             transactions::check_ranges(host, write)?;
         }
+        if write.has_bounds() && !host.members.all_support(BOUND_FEATURE_LEVEL) {
+            let reason = "not all nodes are known to support it; upgrade them, then retry";
+            return Err(Error::unavailable("an addition with a bound", reason));
+        }
         transactions::check_majorities(host, write)?;
     }
 
@@ -122,6 +132,13 @@ async fn serve_batch(host: &Host, get: BatchGet, context: Context<'_>) -> Result
         return Err(Error::invalid("keys", "must not be empty"));
     }
 
+    if get.delays_writes
+        && host.members.all_support(BOUND_FEATURE_LEVEL)
+        && !is_injected("hot-key-not-delayed")
+    {
+        delay_writes(host, &get.keys, context).boxed().await;
+    }
+
     let batch = Mutex::new(BatchRead::new(get.clone()));
     let request = KeyRequest::BatchGet(get);
     let lost = host.readiness.majority_lost(|| check_majority(host, &request));
@@ -129,6 +146,16 @@ async fn serve_batch(host: &Host, get: BatchGet, context: Context<'_>) -> Result
 
     let (found, answered) = batch.into_inner().expect("nothing panics under this lock").into_results();
     Ok(KeyResponse::BatchGet(found, answered))
+}
+
+/// Delays writes for a transaction. If that fails, the transaction may need another run.
+async fn delay_writes(host: &Host, keys: &[Key], context: Context<'_>) {
+    // A caller who may only read must not slow down writers.
+    let writable = keys.iter().filter(|key| context.subject.rights.has_key(KeyAccess::Write, key));
+    let parts: Vec<Vec<Key>> = writable.take(DELAYED_KEYS_MAX).map(|key| vec![key.clone()]).collect();
+
+    let read = RequestId::new(host.clock.wall_ms(), Randomness.bytes());
+    hold_all(host, (read, &parts), HoldAction::DelayWrites, context).await;
 }
 
 /// Like [`serve_keys`], for a caller that needs the answer to one kind of request.
@@ -272,6 +299,12 @@ async fn answer_here(
                 }
             }
 
+            // Before a coordinator takes the write, since delayed writes could occupy them all.
+            let claim = replica.has_delays().then(|| Claim::of_write(write));
+            if let Some(claim) = &claim {
+                replica.wait_for_delays(claim, until).boxed().await;
+            }
+
             let applied = replica.reader().last_timestamp();
             let (answer, answered) = match transactions::extent(replica, write) {
                 Extent::OneShard(bounds) => replica.write(write, bounds, Some(until)).await?,
@@ -279,6 +312,9 @@ async fn answer_here(
                 // The shard with the first key may know the result of an earlier attempt.
                 Extent::Refused => replica.write(write, None, Some(until)).await?,
             };
+            if let Some(claim) = &claim {
+                replica.end_delays(claim);
+            }
 
             if is_request_id_reused(replica, write, &answer, applied).await {
                 return Err(Error::reused_request_id());
@@ -363,10 +399,10 @@ async fn read_together(host: &Host, batch: &Mutex<BatchRead>, context: Context<'
     // The keys keep changing: delay their writes until an attempt passes.
     let read = RequestId::new(host.clock.wall_ms(), Randomness.bytes());
     while let Some(parts) = changed {
-        hold_all(host, (read, &parts), false, context).await;
+        hold_all(host, (read, &parts), HoldAction::Hold, context).await;
         let outcome = read_once(host, batch, context).await;
         if !matches!(outcome, Ok(Some(_))) {
-            hold_all(host, (read, &parts), true, context).await;
+            hold_all(host, (read, &parts), HoldAction::Release, context).await;
         }
         changed = outcome?;
     }
@@ -402,12 +438,14 @@ async fn read_once(
 async fn hold_all(
     host: &Host,
     (read, parts): (RequestId, &[Vec<Key>]),
-    is_release: bool,
+    action: HoldAction,
     context: Context<'_>,
 ) {
-    let until = Instant::now() + HOLD_MAX.min(context.left()) / 2;
+    // Only a delay waits for the writes in progress.
+    let wait_max = if action == HoldAction::DelayWrites { HOLD_MAX } else { HOLD_MAX / 2 };
+    let until = Instant::now() + wait_max.min(context.left() / 2);
     let context = Context::of_node(&host.access, until);
-    let holds = parts.iter().map(|keys| HoldKeys { read, keys: keys.clone(), is_release });
+    let holds = parts.iter().map(|keys| HoldKeys { read, keys: keys.clone(), action });
     let _ = timeout_at(until, join_all(holds.map(|hold| transactions::hold(host, hold, context)))).await;
 }
 

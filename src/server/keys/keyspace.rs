@@ -9,7 +9,7 @@ use quorate_base::types::key::{KEY_BYTES_MAX, REQUEST_BYTES_MAX};
 use quorate_base::types::keyspace::{Keyspace, Layout};
 use quorate_base::types::read::{HistoryPage, KeyHistory, WatchShard, WatchedShard};
 use quorate_base::types::request::{
-    Answered, Condition, KeyValue, KeyVersion, Mutation, Requirement, WriteKind,
+    Answered, KeyCondition, KeyValue, KeyVersion, Mutation, Requirement, WriteKind,
 };
 use quorate_base::types::{Key, KeyRange, Timestamp, Ttl};
 
@@ -38,12 +38,16 @@ impl KeyMapper<'_> {
         Ok(BatchGet { keys, ..get })
     }
 
-    pub(crate) fn write(&self, conditions: Vec<Condition>, operations: Vec<Mutation>) -> Result<WriteKind> {
+    pub(crate) fn write(
+        &self,
+        conditions: Vec<KeyCondition>,
+        operations: Vec<Mutation>,
+    ) -> Result<WriteKind> {
         let conditions = conditions.into_iter().map(|it| self.condition(it));
         let conditions = conditions.collect::<Result<Vec<_>>>()?;
         let operations = operations.into_iter().map(|it| self.operation(it));
         let operations = operations.collect::<Result<Vec<_>>>()?;
-        let sizes = conditions.iter().map(Condition::bytes);
+        let sizes = conditions.iter().map(KeyCondition::bytes);
         check_size(sizes.chain(operations.iter().map(Mutation::bytes)).sum())?;
         Ok(WriteKind::Keys { conditions, operations })
     }
@@ -76,13 +80,9 @@ impl KeyMapper<'_> {
         Ok(WriteKind::WithRanges { requirements, operations })
     }
 
-    fn condition(&self, condition: Condition) -> Result<Condition> {
+    fn condition(&self, condition: KeyCondition) -> Result<KeyCondition> {
         let stored = self.stored_key("conditions.key", condition.key())?;
-        Ok(match condition {
-            Condition::Version { version, .. } => Condition::Version { key: stored, version },
-            Condition::Value { value, .. } => Condition::Value { key: stored, value },
-            Condition::Exists { .. } => Condition::Exists { key: stored },
-        })
+        Ok(condition.with_key(stored))
     }
 
     fn operation(&self, operation: Mutation) -> Result<Mutation> {

@@ -11,7 +11,9 @@ use quorate_api::wire::request::{KeyRequest, KeyResponse, KeyspaceRequest, Page,
 use quorate_base::types::bucket_scan::BucketScan;
 use quorate_base::types::keyspace::{Definition, Keyspace, Layout};
 use quorate_base::types::overview::Arrangement;
-use quorate_base::types::request::{Answered, Condition, Mutation, ReadKind, Write, WriteAnswer, WriteKind};
+use quorate_base::types::request::{
+    Answered, KeyCondition, Mutation, ReadKind, Write, WriteAnswer, WriteKind,
+};
 use quorate_base::types::rights::KeyAccess;
 use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_cluster::node::members::access::Subject;
@@ -135,7 +137,7 @@ pub(crate) fn check_buckets(host: &Host, write: &Write) -> Result<()> {
             continue;
         };
         // Backups of earlier releases can contain such keys, and a restore must not fail because of them.
-        let absent = Condition::Version { key: key.clone(), version: Timestamp::ZERO };
+        let absent = KeyCondition::Version { key: key.clone(), version: Timestamp::ZERO };
         if write.conditions().all(|(_, condition)| *condition != absent) {
             return Err(misplaced(&keyspace, key));
         }

@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use tokio::time::sleep;
+use tracing::debug;
 
 use quorate_api::error::{Advice, Effect, Error, Result};
 use quorate_base::types::RequestId;
@@ -62,6 +63,7 @@ where
         let Some(pause) = pause else {
             return Err(final_error(request, error, may_have_happened));
         };
+        debug!(%error, ?pause, "request repeated after a pause");
         tokio::select! {
             biased;
             () = sleep(pause) => {}

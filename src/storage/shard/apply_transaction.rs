@@ -88,7 +88,7 @@ impl Applier<'_> {
             return Ok(StepOutcome::Blocked);
         }
         let conditions = part.conditions.iter().map(|(number, condition)| (*number, condition));
-        if let Some(failed) = self.failed_condition(conditions, None)? {
+        if let Some(failed) = self.failed_condition(conditions, &part.operations, timestamp, None)? {
             return Ok(StepOutcome::Refused(failed.into()));
         }
 
@@ -214,7 +214,8 @@ impl Applier<'_> {
             return Ok(StepOutcome::Blocked);
         }
         let conditions = part.conditions.iter().map(|(number, condition)| (*number, condition));
-        if let Some(failed) = self.failed_condition(conditions, Some((first_key, &first)))? {
+        let known = Some((first_key, &first));
+        if let Some(failed) = self.failed_condition(conditions, &part.operations, timestamp, known)? {
             return self.store_outcome(*request, first_key, timestamp, failed.into()).map(not_committed);
         }
 

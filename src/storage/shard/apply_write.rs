@@ -18,7 +18,7 @@ use quorate_base::codec::{layout, value};
 use quorate_base::injected::is_injected;
 use quorate_base::types::number::NoSum;
 use quorate_base::types::request::{
-    Condition, DELETE_RANGE_KEYS_MAX, Mutation, Write, WriteKind, WriteOutcome,
+    DELETE_RANGE_KEYS_MAX, KeyCondition, Mutation, Write, WriteKind, WriteOutcome,
 };
 use quorate_base::types::shard::Size;
 use quorate_base::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value, number};
@@ -28,7 +28,7 @@ use crate::machine::MachineError;
 use crate::mvcc::read::DeletedKeys;
 use crate::mvcc::version::Header;
 use crate::mvcc::write::Current;
-use crate::mvcc::{Author, Seen, read};
+use crate::mvcc::{Author, read};
 use crate::shard::apply::Applier;
 use crate::shard::recent::NewVersion;
 
@@ -70,12 +70,12 @@ impl Applier<'_> {
         &mut self,
         id: RequestId,
         timestamp: Timestamp,
-        conditions: &[Condition],
+        conditions: &[KeyCondition],
         operations: &[Mutation],
     ) -> Result<WriteOutcome, MachineError> {
         // Without operations a repeat does no harm.
         let Some(first_key) = operations.first().map(Mutation::key) else {
-            return self.check_only(conditions);
+            return self.check_only(conditions, timestamp);
         };
         if self.row.slot_of(first_key).is_none() {
             return Ok(WriteOutcome::StaleEpoch);
@@ -87,7 +87,7 @@ impl Applier<'_> {
         }
 
         let changed_keys = || operations.iter().map(Mutation::key);
-        let checked_keys = || conditions.iter().map(Condition::key);
+        let checked_keys = || conditions.iter().map(KeyCondition::key);
         if let Some(key) = self.first_key_outside(changed_keys().chain(checked_keys())) {
             // Store the outcome: after a merge of the two shards a delayed repeat would otherwise succeed.
             return self.store_outcome(id, first_key, timestamp, WriteOutcome::Spanning { key });
@@ -97,7 +97,9 @@ impl Applier<'_> {
         }
 
         let numbered = (0..).zip(conditions);
-        if let Some(failed) = self.failed_condition(numbered, Some((first_key, &first)))? {
+        if let Some(failed) =
+            self.failed_condition(numbered, operations, timestamp, Some((first_key, &first)))?
+        {
             return self.store_outcome(id, first_key, timestamp, failed.into());
         }
 
@@ -105,8 +107,12 @@ impl Applier<'_> {
     }
 
     /// Answers a write that has no operations.
-    fn check_only(&self, conditions: &[Condition]) -> Result<WriteOutcome, MachineError> {
-        let keys = || conditions.iter().map(Condition::key);
+    fn check_only(
+        &self,
+        conditions: &[KeyCondition],
+        timestamp: Timestamp,
+    ) -> Result<WriteOutcome, MachineError> {
+        let keys = || conditions.iter().map(KeyCondition::key);
         if keys().next().is_some_and(|first| self.row.slot_of(first).is_none()) {
             return Ok(WriteOutcome::StaleEpoch);
         }
@@ -117,7 +123,7 @@ impl Applier<'_> {
             return Ok(WriteOutcome::Blocked);
         }
 
-        let failed = self.failed_condition((0..).zip(conditions), None)?;
+        let failed = self.failed_condition((0..).zip(conditions), &[], timestamp, None)?;
         Ok(failed.map_or(done(Timestamp::ZERO, 0), WriteOutcome::from))
     }
 
@@ -227,8 +233,7 @@ impl Applier<'_> {
 
     /// The value of a key after an addition.
     pub(super) fn sum(&self, key: &Key, amount: i64) -> Result<Result<Value, NoSum>, MachineError> {
-        let stored = read::get(&self.overlay, self.slot(key)?, key, Timestamp::MAX)?.into_option();
-        let sum = number::add(stored.as_ref().map(|stored| &stored.value[..]), amount);
+        let sum = number::add(self.stored_value(key)?.as_deref(), amount);
         Ok(sum.map(|sum| Value::from(sum.to_string())))
     }
 
@@ -243,8 +248,7 @@ impl Applier<'_> {
     ) -> Result<Result<Counter, NoSum>, MachineError> {
         let current = self.current(key)?;
         let remaining_ttl = current.ttl().and_then(|ttl| ttl.rest(current.version(), now));
-        let has_expired = current.ttl().is_some() && remaining_ttl.is_none();
-        let is_new = current.version() == Timestamp::ZERO || has_expired;
+        let is_new = current.version() == Timestamp::ZERO || has_expired(&current, now);
 
         let counter = match self.sum(key, amount)? {
             Err(reason) => return Ok(Err(reason)),
@@ -424,34 +428,43 @@ impl Applier<'_> {
         Ok(outcome)
     }
 
-    /// The first condition that does not hold. `first` is the version of one key, which is known already.
+    /// The first condition that does not hold for a write with these operations at `now`. `first` is the version of one
+    /// key, which is known already.
     pub(super) fn failed_condition<'c>(
         &self,
-        conditions: impl Iterator<Item = (u32, &'c Condition)>,
+        conditions: impl Iterator<Item = (u32, &'c KeyCondition)>,
+        operations: &[Mutation],
+        now: Timestamp,
         first: Option<(&Key, &Current<'_>)>,
     ) -> Result<Option<FailedCondition>, MachineError> {
         for (condition_number, condition) in conditions {
             let key = condition.key();
-            let actual = match first {
-                Some((first_key, current)) if first_key == key => current.version(),
-                _ => self.current(key)?.version(),
+            let current = match first {
+                Some((first_key, current)) if first_key == key => current,
+                _ => &self.current(key)?,
             };
 
-            let holds = match condition {
-                Condition::Version { version, .. } => actual == *version,
-                Condition::Exists { .. } => actual != Timestamp::ZERO,
-                Condition::Value { value, .. } => {
-                    match read::get(&self.overlay, self.slot(key)?, key, Timestamp::MAX)? {
-                        Seen::Present(stored) => stored.value == *value,
-                        Seen::Absent => false,
-                    }
-                }
-            };
-            if !holds && !is_injected("condition-ignored") {
+            // A bound must see the number to which the write adds.
+            let restarts_counter =
+                |it: &Mutation| matches!(it, Mutation::AddWithTtl { .. }) && it.key() == key;
+            let begins_again =
+                condition.is_bound() && has_expired(current, now) && operations.iter().any(restarts_counter);
+            let stored =
+                if condition.needs_value() && !begins_again { self.stored_value(key)? } else { None };
+
+            let actual = current.version();
+            let is_ignored =
+                is_injected("condition-ignored") || condition.is_bound() && is_injected("bound-ignored");
+            if !condition.holds(actual, stored.as_deref()) && !is_ignored {
                 return Ok(Some(FailedCondition { condition: condition_number, actual }));
             }
         }
         Ok(None)
+    }
+
+    fn stored_value(&self, key: &Key) -> Result<Option<Value>, MachineError> {
+        let stored = read::get(&self.overlay, self.slot(key)?, key, Timestamp::MAX)?;
+        Ok(stored.into_option().map(|stored| stored.value))
     }
 
     pub(super) fn current<'k>(&self, key: &'k Key) -> Result<Current<'k>, MachineError> {
@@ -537,6 +550,11 @@ pub(super) fn clock_ahead(id: RequestId, timestamp: Timestamp) -> Option<WriteOu
 
     let ahead_ms = requested_at.wall_ms() - timestamp.wall_ms();
     Some(WriteOutcome::ClockAhead { wait_ms: ahead_ms + 1 })
+}
+
+/// Whether the time to live of a key is over, although it is not deleted yet.
+fn has_expired(current: &Current<'_>, now: Timestamp) -> bool {
+    current.ttl().is_some_and(|ttl| ttl.rest(current.version(), now).is_none())
 }
 
 fn done(version: Timestamp, deleted: u32) -> WriteOutcome {

@@ -9,7 +9,7 @@ use quorate_base::codec::value;
 use quorate_base::codec::value::ValueError;
 use quorate_base::types::request::{Mutation, Write, WriteOutcome};
 use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor, Size};
-use quorate_base::types::transaction::{Step, StepOutcome};
+use quorate_base::types::transaction::{Part, Step, StepOutcome};
 use quorate_base::types::{Key, ShardId, Timestamp};
 
 use crate::machine::MachineError;
@@ -52,6 +52,10 @@ pub mod kind {
     pub const HISTORY_KEEPING_STEPS: u8 = 17;
     /// Any steps, of which some are `Step::Protect`.
     pub const PROTECTING_STEPS: u8 = 18;
+    /// Client writes of which some have a condition on a number.
+    pub const BOUNDED_WRITES: u8 = 19;
+    /// The same for steps of writes to several shards.
+    pub const BOUNDED_STEPS: u8 = 20;
 }
 
 const FORMAT: u8 = 1;
@@ -127,6 +131,10 @@ impl Body {
         let counts = |operation: &Mutation| matches!(operation, Mutation::AddWithTtl { .. });
         match self {
             // Only an unknown kind makes an earlier release ask for an upgrade.
+            Body::Writes(writes) if writes.iter().any(Write::has_bounds) => kind::BOUNDED_WRITES,
+            Body::Steps(steps) if steps.iter().filter_map(Step::part).any(Part::has_bounds) => {
+                kind::BOUNDED_STEPS
+            }
             Body::Steps(steps) if steps.iter().any(|step| matches!(step, Step::Protect(_))) => {
                 kind::PROTECTING_STEPS
             }
@@ -233,16 +241,22 @@ impl Command {
             .split_at_checked(HEADER_BYTES)
             .ok_or_else(|| MachineError(format!("{} bytes are too short for a command", bytes.len())))?;
         let body = match (header[0], header[1]) {
-            (FORMAT, kind::WRITE | kind::ADDING_WRITES | kind::EXPIRING_WRITES | kind::COUNTING_WRITES) => {
-                Body::Writes(value::decode_fields("the writes of a command", body)?)
-            }
+            (
+                FORMAT,
+                kind::WRITE
+                | kind::ADDING_WRITES
+                | kind::EXPIRING_WRITES
+                | kind::COUNTING_WRITES
+                | kind::BOUNDED_WRITES,
+            ) => Body::Writes(value::decode_fields("the writes of a command", body)?),
             (
                 FORMAT,
                 kind::STEPS
                 | kind::EXPIRING_STEPS
                 | kind::COUNTING_STEPS
                 | kind::HISTORY_KEEPING_STEPS
-                | kind::PROTECTING_STEPS,
+                | kind::PROTECTING_STEPS
+                | kind::BOUNDED_STEPS,
             ) => Body::Steps(value::decode_fields("the steps of a command", body)?),
             (FORMAT, kind::SPLIT) => Body::Split(value::decode_fields("a split", body)?),
             (FORMAT, kind::CORRECT_SIZE) => {
@@ -289,7 +303,7 @@ fn of_newer_program(format: u8, kind: u8) -> MachineError {
         kind::WRITE,
         kind::COUNTING_STEPS,
         kind::SPLIT,
-        kind::PROTECTING_STEPS
+        kind::BOUNDED_STEPS
     ))
 }
 
@@ -345,7 +359,7 @@ impl Answer {
 
 #[cfg(test)]
 mod tests {
-    use quorate_base::types::request::{Condition, Mutation, WriteKind};
+    use quorate_base::types::request::{KeyCondition, Mutation, WriteKind};
     use quorate_base::types::shard::MergeAttempt;
     use quorate_base::types::{KeyRange, NodeId, Position, ReplicaId, RequestId};
 
@@ -363,7 +377,7 @@ mod tests {
             body: Body::Writes(vec![Write {
                 id: RequestId([7; 16]),
                 kind: WriteKind::Keys {
-                    conditions: vec![Condition::Exists { key: Key::from_static(b"a") }],
+                    conditions: vec![KeyCondition::Exists { key: Key::from_static(b"a") }],
                     operations: vec![Mutation::Put {
                         key: Key::from_static(b"a"),
                         value: Bytes::from_static(b"1"),

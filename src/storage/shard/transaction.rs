@@ -68,7 +68,7 @@ pub fn range_of(part: &Part) -> KeyRange {
 mod tests {
     use super::*;
     use quorate_base::types::RequestId;
-    use quorate_base::types::request::{Condition, Mutation, WriteKind, WriteOutcome};
+    use quorate_base::types::request::{KeyCondition, Mutation, WriteKind, WriteOutcome};
 
     fn put(key: &'static str) -> Mutation {
         Mutation::Put { key: key.into(), value: "1".into() }
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn a_write_is_divided_by_shard_and_conditions_keep_their_numbers() {
-        let conditions = ["b", "x"].map(|key| Condition::Exists { key: key.into() });
+        let conditions = ["b", "x"].map(|key| KeyCondition::Exists { key: key.into() });
         let operations = [put("z"), put("a"), put("y")];
         let kind = WriteKind::Keys { conditions: conditions.to_vec(), operations: operations.to_vec() };
         let divided =

@@ -5,14 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use quorate_base::types::request::{
-    Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
+    KeyCondition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
 };
 use quorate_base::types::{Key, KeyRange, Timestamp, Value};
 
 use crate::linear::call::{Call, Count, Effect, NEVER, Names, Need, RangeDelete};
 use crate::linear::groups::split;
 use crate::linear::part::Part;
-use crate::observed::{Answer, Asked, Observed, condition_at, range_against, value_left};
+use crate::observed::{Answer, Asked, NO_NUMBERS, Observed, condition_at, range_against, value_left};
 
 /// Splits the history into parts without common keys.
 pub(super) fn parts(history: &[Observed]) -> Vec<Part> {
@@ -220,15 +220,16 @@ impl Compiler {
     fn require_conditions<'c>(
         &mut self,
         call: &mut Call,
-        conditions: impl IntoIterator<Item = &'c Condition>,
+        conditions: impl IntoIterator<Item = &'c KeyCondition>,
     ) {
         for condition in conditions {
             let key = self.key(condition.key());
             let need = match condition {
-                Condition::Version { version: Timestamp::ZERO, .. } => Need::Absent,
-                Condition::Version { version, .. } => Need::Version { slot: self.slot(key, *version) },
-                Condition::Value { value, .. } => Need::Value { value: self.value(value) },
-                Condition::Exists { .. } => Need::Present,
+                KeyCondition::Version { version: Timestamp::ZERO, .. } => Need::Absent,
+                KeyCondition::Version { version, .. } => Need::Version { slot: self.slot(key, *version) },
+                KeyCondition::Value { value, .. } => Need::Value { value: self.value(value) },
+                KeyCondition::Exists { .. } => Need::Present,
+                KeyCondition::AtLeast { .. } | KeyCondition::AtMost { .. } => unreachable!("{NO_NUMBERS}"),
             };
             call.needs.push((key, need));
         }
@@ -236,15 +237,16 @@ impl Compiler {
     }
 
     /// Requires the state that a failed condition reported. `actual` is zero if the key was absent.
-    fn require_failure(&mut self, call: &mut Call, condition: &Condition, actual: Timestamp) {
+    fn require_failure(&mut self, call: &mut Call, condition: &KeyCondition, actual: Timestamp) {
         let key = self.key(condition.key());
         let need = if actual == Timestamp::ZERO {
             Need::Absent
         } else {
             let slot = self.slot(key, actual);
             match condition {
-                Condition::Version { .. } | Condition::Exists { .. } => Need::Version { slot },
-                Condition::Value { value, .. } => Need::NotValue { value: self.value(value), slot },
+                KeyCondition::Version { .. } | KeyCondition::Exists { .. } => Need::Version { slot },
+                KeyCondition::Value { value, .. } => Need::NotValue { value: self.value(value), slot },
+                KeyCondition::AtLeast { .. } | KeyCondition::AtMost { .. } => unreachable!("{NO_NUMBERS}"),
             }
         };
         call.needs.push((key, need));

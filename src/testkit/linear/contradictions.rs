@@ -5,9 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use quorate_base::types::request::{
-    Condition, KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
-};
+use quorate_base::types::request::{KeyValue, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind};
 use quorate_base::types::{Key, KeyRange, RequestId, Timestamp, Value};
 
 use crate::linear::compile::{WriteResult, last_of_each_key, write_result};
@@ -176,12 +174,7 @@ fn check_failed_condition(write: &Write, number: u32, actual: Timestamp) -> Opti
         return None;
     };
 
-    let held = match condition {
-        Condition::Version { version, .. } => actual == *version,
-        Condition::Exists { .. } => actual != Timestamp::ZERO,
-        Condition::Value { .. } => false,
-    };
-    if held {
+    if !condition.needs_value() && condition.holds(actual, None) {
         return Some("the condition held, but was reported as failed");
     }
     None

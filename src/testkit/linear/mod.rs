@@ -4,7 +4,7 @@
 //!
 //! A history is *linearizable* if its requests can be ordered so that each request takes effect between its
 //! start and its end, and each answer is what a single map from keys to versioned values would have returned
-//! (Herlihy and Wing, Linearizability: A Correctness Condition for Concurrent Objects). A write without a
+//! (Herlihy and Wing, Linearizability: A Correctness KeyCondition for Concurrent Objects). A write without a
 //! final answer may take effect at any time after its start, even after its client stopped waiting, or never.
 //! A rejected write never takes effect. A write whose condition failed is a read: the conditions before the
 //! failed one held, this one did not, and the key had the reported version.

@@ -11,7 +11,8 @@ use bytes::Bytes;
 
 use quorate_base::env::rng::Seeded;
 use quorate_base::types::request::{
-    Answered, Condition, KeyValue, Mutation, ReadKind, Requirement, Versioned, Write, WriteAnswer, WriteKind,
+    Answered, KeyCondition, KeyValue, Mutation, ReadKind, Requirement, Versioned, Write, WriteAnswer,
+    WriteKind,
 };
 use quorate_base::types::{Key, KeyRange, ReplicaId, RequestId, ShardId, Timestamp, Value};
 
@@ -212,18 +213,18 @@ impl Sampler<'_> {
     }
 
     /// Creates a condition, which holds in about half of the cases.
-    fn condition(&mut self, key: Key) -> Condition {
+    fn condition(&mut self, key: Key) -> KeyCondition {
         let held = self.held.get(&key).cloned();
         let holds = self.one_in(2);
         match (self.randomness.below(3), held) {
-            (0, _) => Condition::Exists { key },
-            (1, Some(held)) if holds => Condition::Value { key, value: held.value },
-            (1, _) => Condition::Value { key, value: self.value() },
+            (0, _) => KeyCondition::Exists { key },
+            (1, Some(held)) if holds => KeyCondition::Value { key, value: held.value },
+            (1, _) => KeyCondition::Value { key, value: self.value() },
             (_, held) if holds => {
-                Condition::Version { key, version: held.map_or(Timestamp::ZERO, |held| held.version) }
+                KeyCondition::Version { key, version: held.map_or(Timestamp::ZERO, |held| held.version) }
             }
             (_, _) => {
-                Condition::Version { key, version: Timestamp(self.randomness.below(self.timestamp + 1)) }
+                KeyCondition::Version { key, version: Timestamp(self.randomness.below(self.timestamp + 1)) }
             }
         }
     }
@@ -283,18 +284,9 @@ impl Sampler<'_> {
         }
         for (number, condition) in write.conditions() {
             let held = self.held.get(condition.key());
-            let holds = match condition {
-                Condition::Version { version, .. } => {
-                    held.map_or(Timestamp::ZERO, |held| held.version) == *version
-                }
-                Condition::Value { value, .. } => held.is_some_and(|held| held.value == *value),
-                Condition::Exists { .. } => held.is_some(),
-            };
-            if !holds {
-                return WriteAnswer::ConditionFailed {
-                    condition: number,
-                    actual: held.map_or(Timestamp::ZERO, |held| held.version),
-                };
+            let actual = held.map_or(Timestamp::ZERO, |held| held.version);
+            if !condition.holds(actual, held.map(|held| &held.value[..])) {
+                return WriteAnswer::ConditionFailed { condition: number, actual };
             }
         }
         let last: BTreeMap<&Key, &Mutation> = write.operations().iter().map(|o| (o.key(), o)).collect();

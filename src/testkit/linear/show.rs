@@ -2,7 +2,7 @@
 
 use quorate_base::types::Timestamp;
 use quorate_base::types::request::{
-    Condition, Mutation, ReadKind, Requirement, Versioned, WriteAnswer, WriteKind,
+    KeyCondition, Mutation, ReadKind, Requirement, Versioned, WriteAnswer, WriteKind,
 };
 
 use crate::linear::call::{Call, Need};
@@ -104,12 +104,14 @@ fn requirement(requirement: &Requirement) -> String {
     }
 }
 
-fn condition(condition: &Condition) -> String {
+fn condition(condition: &KeyCondition) -> String {
     match condition {
-        Condition::Version { key, version: Timestamp::ZERO } => format!("{} is absent", show(key)),
-        Condition::Version { key, version } => format!("{} is at {version}", show(key)),
-        Condition::Value { key, value } => format!("{} is {}", show(key), show(value)),
-        Condition::Exists { key } => format!("{} exists", show(key)),
+        KeyCondition::Version { key, version: Timestamp::ZERO } => format!("{} is absent", show(key)),
+        KeyCondition::Version { key, version } => format!("{} is at {version}", show(key)),
+        KeyCondition::Value { key, value } => format!("{} is {}", show(key), show(value)),
+        KeyCondition::Exists { key } => format!("{} exists", show(key)),
+        KeyCondition::AtLeast { key, bound } => format!("{} is at least {bound}", show(key)),
+        KeyCondition::AtMost { key, bound } => format!("{} is at most {bound}", show(key)),
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use quorate_api::error::{Effect, Result};
 use quorate_api::wire::request::{Get, KeyRequest, Page, Scan, TypedRequest};
 use quorate_base::types::request::{
-    Answered, Condition, Mutation, ReadKind, Requirement, StoredValue, Versioned, Write, WriteAnswer,
+    Answered, KeyCondition, Mutation, ReadKind, Requirement, StoredValue, Versioned, Write, WriteAnswer,
     WriteKind,
 };
 use quorate_base::types::{Key, KeyRange, Timestamp, Value};
@@ -194,7 +194,7 @@ impl Client {
         }
     }
 
-    async fn put(&mut self, key: Key, conditions: Vec<Condition>) {
+    async fn put(&mut self, key: Key, conditions: Vec<KeyCondition>) {
         let value = self.next_value();
         self.write_keys(conditions, vec![Mutation::Put { key, value }]).await;
     }
@@ -277,7 +277,7 @@ impl Client {
         };
         // A scan ends with its shard. The write requires the whole range, so it must fail if a later shard has a key there.
         let versions = entries.into_iter().map(|entry| {
-            Requirement::Key(Condition::Version { key: entry.key, version: entry.versioned.version })
+            Requirement::Key(KeyCondition::Version { key: entry.key, version: entry.versioned.version })
         });
         let requirements = versions.chain([Requirement::NoOtherKeys(range)]).collect();
         let operation =
@@ -285,7 +285,7 @@ impl Client {
         self.write(WriteKind::of(requirements, vec![operation])).await;
     }
 
-    async fn write_keys(&mut self, conditions: Vec<Condition>, operations: Vec<Mutation>) {
+    async fn write_keys(&mut self, conditions: Vec<KeyCondition>, operations: Vec<Mutation>) {
         self.write(WriteKind::Keys { conditions, operations }).await;
     }
 
@@ -417,14 +417,14 @@ async fn until_stopped<T>(stopped: &mut watch::Receiver<bool>, work: impl Future
     }
 }
 
-fn expect(key: &Key, on: Precondition, seen: Option<Versioned>) -> Condition {
+fn expect(key: &Key, on: Precondition, seen: Option<Versioned>) -> KeyCondition {
     let key = key.clone();
-    let absent = Condition::Version { key: key.clone(), version: Timestamp::ZERO };
+    let absent = KeyCondition::Version { key: key.clone(), version: Timestamp::ZERO };
     match (on, seen) {
-        (Precondition::Presence, _) => Condition::Exists { key },
+        (Precondition::Presence, _) => KeyCondition::Exists { key },
         (Precondition::Absence, _) | (Precondition::Version | Precondition::Value, None) => absent,
-        (Precondition::Version, Some(seen)) => Condition::Version { key, version: seen.version },
-        (Precondition::Value, Some(seen)) => Condition::Value { key, value: seen.value },
+        (Precondition::Version, Some(seen)) => KeyCondition::Version { key, version: seen.version },
+        (Precondition::Value, Some(seen)) => KeyCondition::Value { key, value: seen.value },
     }
 }
 
@@ -480,13 +480,13 @@ mod tests {
     fn conditions_use_the_last_observed_value() {
         let key = Bytes::from_static(b"k");
         let seen = Versioned { value: Bytes::from_static(b"v"), version: Timestamp(7) };
-        let version = |version| Condition::Version { key: key.clone(), version };
+        let version = |version| KeyCondition::Version { key: key.clone(), version };
         let on_version = |seen| expect(&key, Precondition::Version, seen);
         assert_eq!(on_version(Some(seen.clone())), version(Timestamp(7)));
         assert_eq!(on_version(None), version(Timestamp::ZERO));
         let on_value = expect(&key, Precondition::Value, Some(seen.clone()));
         let value = seen.value.clone();
         let key = key.clone();
-        assert_eq!(on_value, Condition::Value { key, value });
+        assert_eq!(on_value, KeyCondition::Value { key, value });
     }
 }

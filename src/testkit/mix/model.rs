@@ -19,9 +19,7 @@ use quorate_base::env::rng::Seeded;
 use quorate_base::env::sync::Locked;
 use quorate_base::types::log::Vote;
 use quorate_base::types::node::Member;
-use quorate_base::types::request::{
-    Answered, Condition, KeyValue, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
-};
+use quorate_base::types::request::{Answered, KeyValue, ReadKind, Versioned, Write, WriteAnswer, WriteKind};
 use quorate_base::types::{Key, NodeId, ReplicaId, RequestId, ShardId, Timestamp, Value};
 
 use crate::mix::Target;
@@ -185,12 +183,7 @@ impl State {
         for (number, condition) in write.conditions() {
             let found = self.newest(condition.key(), Timestamp::MAX, 0);
             let actual = found.as_ref().map_or(Timestamp::ZERO, |found| found.version);
-            let holds = match condition {
-                Condition::Version { version, .. } => actual == *version,
-                Condition::Value { value, .. } => found.is_some_and(|found| found.value == value),
-                Condition::Exists { .. } => found.is_some(),
-            };
-            if !holds {
+            if !condition.holds(actual, found.as_ref().map(|found| &found.value[..])) {
                 return WriteAnswer::ConditionFailed { condition: number, actual };
             }
         }

@@ -21,7 +21,7 @@ use crate::commands::admin::{cluster, keyspace, operator, placement, rule};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::copies::{backup, etcd, export, import, restore, standby};
-use crate::commands::data::{add, delete, keys, lock, txn, watch};
+use crate::commands::data::{add, delete, keys, lock, scan, txn, watch};
 use crate::commands::measure::bench;
 use crate::commands::members::{node, recover};
 use crate::commands::past::{history, revert};
@@ -44,7 +44,7 @@ pub enum Command {
     /// Apply several changes together, if all conditions hold
     Txn(txn::TxnArgs),
     /// List keys in order
-    Scan(keys::ScanArgs),
+    Scan(scan::ScanArgs),
     /// Print changes of keys as they happen
     Watch(watch::WatchArgs),
     /// Run a command while holding a lock
@@ -137,7 +137,7 @@ async fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Cas(args) => keys::cas(args, context).await,
         Command::Add(args) => add::run(args, context).await,
         Command::Txn(args) => txn::run(args, context).await,
-        Command::Scan(args) => keys::scan(args, context).await,
+        Command::Scan(args) => scan::run(args, context).await,
         Command::Watch(args) => watch::run(args, context).await,
         Command::Lock(args) => lock::run(args, context).await,
         Command::History(args) => history::run(args, context).await,

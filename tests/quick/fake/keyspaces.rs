@@ -3,7 +3,7 @@
 use quorate::error::{Error, Result};
 use quorate::types::KeyRange;
 use quorate::types::keyspace::{Definition, Keyspace, KeyspaceName, Layout};
-use quorate::types::request::{Condition, KeyValue, Mutation, Requirement, WriteKind};
+use quorate::types::request::{KeyCondition, KeyValue, Mutation, Requirement, WriteKind};
 use quorate::wire::request::{
     Get, KeyRequest, KeyResponse, KeyspaceRequest, Page, Request, Response, Scan, Unordered,
 };
@@ -53,10 +53,8 @@ impl State {
             | Mutation::AddWithTtl { key, .. }) = operation;
             *key = stored(key);
         };
-        let store_condition = |condition: &mut Condition| {
-            let (Condition::Version { key, .. } | Condition::Value { key, .. } | Condition::Exists { key }) =
-                condition;
-            *key = stored(key);
+        let store_condition = |condition: &mut KeyCondition| {
+            *condition = condition.clone().with_key(stored(condition.key()));
         };
         Ok(match within.request.clone() {
             KeyRequest::Get(get) => Request::Keys(KeyRequest::Get(Get { key: stored(&get.key), ..get })),

@@ -26,7 +26,7 @@ use quorate::types::limits::KeyspaceUsage;
 use quorate::types::log::Vote;
 use quorate::types::node::Member;
 use quorate::types::request::{
-    Answered, Condition, KeyValue, KeyVersion, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
+    Answered, KeyValue, KeyVersion, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
 };
 use quorate::types::shard::{Epoch, Replica, ShardDescriptor};
 use quorate::types::{
@@ -592,12 +592,7 @@ impl State {
         for (number, condition) in write.conditions() {
             let found = self.data.get(condition.key());
             let actual = found.map_or(Timestamp::ZERO, |found| found.version);
-            let holds = match condition {
-                Condition::Version { version, .. } => actual == *version,
-                Condition::Value { value, .. } => found.is_some_and(|found| found.value == *value),
-                Condition::Exists { .. } => found.is_some(),
-            };
-            if !holds {
+            if !condition.holds(actual, found.map(|found| &found.value[..])) {
                 return WriteAnswer::ConditionFailed { condition: number, actual };
             }
         }

@@ -3,7 +3,7 @@
 use quorate::types::transaction::{Attempt, AttemptState, Finish, Protect, Step, StepOutcome};
 use quorate::types::{KeyRange, RequestId, ShardId, Timestamp};
 use quorate::wire::request::{
-    AttemptQuestion, HoldKeys, InternalRequest, InternalResponse, Request, StepRequest,
+    AttemptQuestion, HoldAction, HoldKeys, InternalRequest, InternalResponse, Request, StepRequest,
 };
 
 const ATTEMPT: Attempt = Attempt { shard: ShardId(5), term: 3, number: 7 };
@@ -28,7 +28,7 @@ pub(super) fn requests() -> Vec<Request> {
         InternalRequest::HoldKeys(HoldKeys {
             read: RequestId([3; 16]),
             keys: vec!["k".into()],
-            is_release: true,
+            action: HoldAction::DelayWrites,
         }),
         InternalRequest::Clock,
     ];

@@ -226,7 +226,7 @@ fn a_write_with_a_range_commits_while_others_overwrite_the_keys_that_it_names() 
         let (checking, writing) = (kv(cluster, &clock), overwrite_range(cluster, &clock).await);
         // The first shard is outside of the range, and then each of its two shards.
         for key in ["z", "a", "m"] {
-            let exist = BUSY_KEYS.map(|key| Requirement::Key(Condition::Exists { key: key.into() }));
+            let exist = BUSY_KEYS.map(|key| Requirement::from(Condition::Exists { key: key.into() }));
             let requirements = exist.into_iter().chain([Requirement::NoOtherKeys(busy_range())]).collect();
             let add = vec![Mutation::Add { key: key.into(), amount: 1 }];
             let (written, _) = checking.mutate(requirements, add, WriteOptions::default()).await.unwrap();

@@ -4,6 +4,7 @@
 
 use quorate_simulation as simulation;
 
+mod calm;
 mod contention;
 mod etcd_leases;
 mod expiry;
@@ -12,6 +13,7 @@ mod levels;
 mod promises;
 mod ranges;
 mod read_replicas;
+mod rush;
 mod silent_nodes;
 mod slow_readers;
 mod steps;

@@ -115,7 +115,7 @@ async fn assert_fast(cluster: &Cluster, clock: &Clock, after: &'static str) {
             .await
             .expect(after);
     }
-    let request = KeyRequest::batch_get(BatchGet { keys: keys.into(), read: ReadKind::Linearizable });
+    let request = KeyRequest::batch_get(BatchGet::new(keys.into(), ReadKind::Linearizable));
     let read = node.ask(Call { request, deadline: FAILOVER_MAX, forwarded: false, cluster: None });
     assert!(read.await.expect(after).0.into_iter().all(|found| found.unwrap().value == after));
     assert!(began.elapsed() < FAILOVER_MAX, "after {after}: {:?}", began.elapsed());

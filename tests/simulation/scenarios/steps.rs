@@ -6,7 +6,7 @@ use futures::future::join_all;
 use quorate::client::Kv;
 use quorate::client::kv::{Outcome, WriteOptions};
 use quorate::error::Result;
-use quorate::types::request::{Condition, Mutation, Requirement};
+use quorate::types::request::{KeyCondition, Mutation, Requirement};
 use quorate::types::{Key, KeyRange, Timestamp, Value};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -87,8 +87,8 @@ fn a_write_with_a_range_and_an_outdated_version_costs_one_log_entry() {
         // One key is in the range, and the other one is not.
         for (condition, versions) in [(0, [Timestamp::ZERO, actual]), (1, [actual, Timestamp::ZERO])] {
             let keys = ["m", "z"].into_iter().zip(versions);
-            let keys =
-                keys.map(|(key, version)| Requirement::Key(Condition::Version { key: key.into(), version }));
+            let keys = keys
+                .map(|(key, version)| Requirement::Key(KeyCondition::Version { key: key.into(), version }));
             let requirements = keys.chain([Requirement::NoOtherKeys(KeyRange::of_prefix(b"m"))]).collect();
             let [first, second, third] = entries(cluster);
             let outcome = write(&kv, requirements, &["a".to_owned()], "1".into()).await.unwrap();

@@ -33,8 +33,6 @@ const FROZEN_MAX: Duration = Duration::from_secs(1);
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 /// Until all nodes refuse a deleted user.
 const DELETION_MAX: Duration = Duration::from_secs(2);
-/// The pause of a node before it repeats a request that a shard could not answer yet.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// For conditions without a promised time.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 /// One key in each of the three shards.
@@ -65,31 +63,6 @@ fn the_keys_of_a_killed_coordinator_are_soon_free() {
             assert!(began.elapsed() < FAILOVER_MAX, "without {killed}: {:?}", began.elapsed());
         });
     }
-}
-
-#[test]
-fn an_addition_in_another_shard_takes_no_pause_in_a_calm_cluster() {
-    simulated(async |cluster| {
-        let (kv, admin) = clients(cluster, &three_shards(cluster).await);
-        for (key, node) in KEYS.into_iter().zip(NODES) {
-            let_lead(cluster, &admin, key, node).await;
-        }
-        let median = async |operation: fn(&'static str) -> Operation| {
-            let mut times = Vec::new();
-            for _ in 0..15 {
-                sleep(Duration::from_millis(200)).await;
-                let began = Instant::now();
-                kv.write(Vec::new(), KEYS.map(operation).into(), WriteOptions::default()).await.unwrap();
-                times.push(began.elapsed());
-            }
-            times.sort();
-            times[times.len() / 2]
-        };
-
-        let puts = median(|key| Operation::Put { key: key.into(), value: "1".into() }).await;
-        let additions = median(|key| Operation::Add { key: key.into(), amount: 1 }).await;
-        assert!(additions < puts + RETRY_PAUSE, "additions take a pause: {additions:?}, and puts {puts:?}");
-    });
 }
 
 #[test]

@@ -8,7 +8,7 @@ use quorate::env::rng::Randomness;
 use quorate::node::replicas::replica::Replica;
 use quorate::shard::ShardReader;
 use quorate::testkit::observed::value_left;
-use quorate::types::request::{Condition, Mutation, ReadKind, Write, WriteAnswer, WriteKind};
+use quorate::types::request::{KeyCondition, Mutation, ReadKind, Write, WriteAnswer, WriteKind};
 use quorate::types::{Key, KeyRange, RequestId, Timestamp, Value};
 use quorate::wire::request::{Get, KeyRequest, KeyResponse, Request, Response};
 
@@ -174,7 +174,7 @@ pub fn first_writes(half: &str) -> Vec<Write> {
 pub fn second_writes(half: &str) -> Vec<Write> {
     let key = |name: &str| format!("{half}/{name}");
     let refused = WriteKind::Keys {
-        conditions: vec![Condition::Exists { key: Key::from(key("nowhere")) }],
+        conditions: vec![KeyCondition::Exists { key: Key::from(key("nowhere")) }],
         operations: vec![put(&key("refused"), "never")],
     };
     let range = WriteKind::Range { range: KeyRange::of_prefix(key("range").as_bytes()), limit: 10 };

@@ -11,7 +11,7 @@ use quorate_base::types::log::{LogEntry, Payload, Vote};
 use quorate_base::types::node::DiskSpace;
 use quorate_base::types::placement::PlacementCommand;
 use quorate_base::types::request::{
-    Answered, Condition, KeyValue, Mutation, RANGES_MAX, ReadKind, Requirement, Versioned, Write,
+    Answered, KeyCondition, KeyValue, Mutation, RANGES_MAX, ReadKind, Requirement, Versioned, Write,
     WriteAnswer, WriteKind,
 };
 use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor};
@@ -73,11 +73,13 @@ fn range() -> impl Strategy<Value = KeyRange> {
     bounds.prop_map(|(start, end)| KeyRange { start, end })
 }
 
-fn condition() -> impl Strategy<Value = Condition> {
+fn condition() -> impl Strategy<Value = KeyCondition> {
     prop_oneof![
-        (key(), timestamp()).prop_map(|(key, version)| Condition::Version { key, version }),
-        (key(), value()).prop_map(|(key, value)| Condition::Value { key, value }),
-        key().prop_map(|key| Condition::Exists { key }),
+        (key(), timestamp()).prop_map(|(key, version)| KeyCondition::Version { key, version }),
+        (key(), value()).prop_map(|(key, value)| KeyCondition::Value { key, value }),
+        key().prop_map(|key| KeyCondition::Exists { key }),
+        (key(), any::<i64>()).prop_map(|(key, bound)| KeyCondition::AtLeast { key, bound }),
+        (key(), any::<i64>()).prop_map(|(key, bound)| KeyCondition::AtMost { key, bound }),
     ]
 }
 
@@ -229,7 +231,7 @@ proptest! {
     ) {
         let get = Get { key: keys[0].clone(), read };
         prop_assert_eq!(kv::decode_get(sent(&kv::encode_get(get.clone(), cluster))), Ok((get, cluster)));
-        let batch = BatchGet { keys, read };
+        let batch = BatchGet { delays_writes: keys.len() % 2 == 0, keys, read };
         let came = kv::decode_batch_get(sent(&kv::encode_batch_get(batch.clone(), cluster)));
         prop_assert_eq!(came, Ok((batch, cluster)));
         let whole = kv::WholeScan {
@@ -353,7 +355,7 @@ proptest! {
 fn ranges_have_their_own_limit_and_no_key() {
     let id = RequestId::new(1, [1; 10]);
     let message = |keys: usize, ranges: usize| {
-        let mut requirements = vec![Requirement::Key(Condition::Exists { key: "k".into() }); keys];
+        let mut requirements = vec![Requirement::Key(KeyCondition::Exists { key: "k".into() }); keys];
         requirements.extend(vec![Requirement::NoOtherKeys(KeyRange::of_prefix(b"k")); ranges]);
         let kind = WriteKind::of(requirements, vec![Mutation::Delete { key: "k".into() }]);
         let kv::WriteOut::Keys(request) = kv::encode_write(Write { id, kind }, None) else {

@@ -11,7 +11,7 @@ use quorate_base::types::{RequestId, ShardId, Timestamp};
 
 use crate::error::{Error, Result};
 use crate::wire::proto::v1;
-use crate::wire::request::{AttemptQuestion, HoldKeys, StepRequest};
+use crate::wire::request::{AttemptQuestion, HoldAction, HoldKeys, StepRequest};
 
 const FORMAT: u8 = 1;
 
@@ -54,13 +54,23 @@ pub fn state_of(response: v1::AttemptStateResponse) -> AttemptState {
     AttemptState::of(response.running, committed)
 }
 
-pub fn hold_out(HoldKeys { read, keys, is_release }: HoldKeys) -> v1::HoldKeysRequest {
-    v1::HoldKeysRequest { read: Bytes::copy_from_slice(&read.0), keys, release: is_release }
+pub fn hold_out(HoldKeys { read, keys, action }: HoldKeys) -> v1::HoldKeysRequest {
+    v1::HoldKeysRequest {
+        read: Bytes::copy_from_slice(&read.0),
+        keys,
+        release: action == HoldAction::Release,
+        delay_writes: action == HoldAction::DelayWrites,
+    }
 }
 
 pub fn hold_of(request: v1::HoldKeysRequest) -> Result<HoldKeys> {
     let read = request.read[..].try_into().map_err(|_| Error::invalid("read", "must have 16 bytes"))?;
-    Ok(HoldKeys { read: RequestId(read), keys: request.keys, is_release: request.release })
+    let action = match (request.release, request.delay_writes) {
+        (true, _) => HoldAction::Release,
+        (false, true) => HoldAction::DelayWrites,
+        (false, false) => HoldAction::Hold,
+    };
+    Ok(HoldKeys { read: RequestId(read), keys: request.keys, action })
 }
 
 fn encoded(value: &impl Serialize) -> Bytes {

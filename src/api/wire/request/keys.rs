@@ -32,6 +32,15 @@ pub struct BatchGet {
     pub keys: Vec<Key>,
     /// Linearizable, or from any replica.
     pub read: ReadKind,
+    /// Delays the writes that change the keys without a read, so that a transaction can commit.
+    pub delays_writes: bool,
+}
+
+impl BatchGet {
+    /// A read that delays no write.
+    pub fn new(keys: Vec<Key>, read: ReadKind) -> BatchGet {
+        BatchGet { keys, read, delays_writes: false }
+    }
 }
 
 /// One page of a scan. A range over several shards is read from one consistent snapshot per shard, in order.

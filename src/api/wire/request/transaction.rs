@@ -26,6 +26,16 @@ pub struct HoldKeys {
     pub read: RequestId,
     /// The first one selects the shard.
     pub keys: Vec<Key>,
+    pub action: HoldAction,
+}
+
+/// What [`HoldKeys`] does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HoldAction {
+    /// Delays all later writes.
+    Hold,
     /// The read has ended, and writes continue at once.
-    pub is_release: bool,
+    Release,
+    /// See [`BatchGet::delays_writes`](crate::wire::request::BatchGet::delays_writes).
+    DelayWrites,
 }

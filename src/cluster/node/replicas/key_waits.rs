@@ -84,6 +84,10 @@ impl Replica {
             Step::Protect(protect) => (Claim::of_protect(protect), protect.attempt),
             Step::Commit(_) | Step::Finish(_) | Step::Forget(_) => return self.step(step).await,
         };
+        if self.has_delays() {
+            self.wait_for_delays(&claim, until).await;
+        }
+
         // A repetition of a large step costs more than a longer wait, which blocks no other shard with `may_wait`.
         let is_costly = may_wait && LargeStep::of(&step, until).is_some();
         let wait_max = if is_costly { half_left(until) } else { PREPARE_WAIT.min(half_left(until)) };
@@ -98,7 +102,10 @@ impl Replica {
                     // Another prepare was on its way through the log.
                     StepOutcome::Blocked if Instant::now() < wait_end => continue,
                     StepOutcome::Blocked => break,
-                    outcome => return Ok(outcome),
+                    outcome => {
+                        self.end_delays(&claim);
+                        return Ok(outcome);
+                    }
                 },
                 Some(obstacle) if must_wait(obstacle) => {}
                 Some(_) => return Ok(StepOutcome::Blocked),

@@ -9,6 +9,7 @@
 //! | `decided.rs`, `watch.rs`, `watchers.rs` | waits for writes to several shards; waits for the next versions of keys |
 //! | `catch_up.rs` | reads and sorts the versions that a late watch has missed |
 //! | `reservations.rs`, `key_waits.rs` | orders requests that want the same keys; lets writes wait for their keys |
+//! | `write_delays.rs` | delays the writes of a hot key, so that a transaction which reads it can commit |
 //! | `fresh_reads.rs`, `freshness.rs` | answers reads that may be outdated by a given time |
 //! | `replica.rs`, `registry.rs` | one replica of a shard; all replicas, by group and by key |
 //! | `origin.rs`, `opener.rs` | a replica's creation record; creates, opens and destroys one replica |
@@ -33,6 +34,7 @@ mod catch_up;
 mod freshness;
 pub mod replica;
 pub mod decided;
+mod write_delays;
 pub mod key_waits;
 pub mod watch;
 mod fresh_reads;

@@ -46,6 +46,7 @@ use crate::node::replicas::proposer::{
 use crate::node::replicas::read_error::read_failed;
 use crate::node::replicas::reservations::{Claim, Reservations};
 use crate::node::replicas::watchers::Watchers;
+use crate::node::replicas::write_delays::WriteDelays;
 use crate::raft::Group;
 
 /// Clones share the replica; a clone costs one reference count.
@@ -63,6 +64,7 @@ struct Inner {
     barrier: Barrier,
     load_counter: LoadCounter,
     reservations: Arc<Reservations>,
+    write_delays: WriteDelays,
     watchers: Watchers,
     freshness: Freshness,
     catch_ups: CatchUpDriver,
@@ -102,6 +104,7 @@ impl Replica {
             barrier,
             load_counter: LoadCounter::default(),
             reservations: Arc::default(),
+            write_delays: WriteDelays::default(),
             watchers: Watchers::default(),
             freshness: Freshness::default(),
             catch_ups: CatchUpDriver::new(catch_up_turns),
@@ -144,6 +147,10 @@ impl Replica {
 
     pub(super) fn reservations(&self) -> &Arc<Reservations> {
         &self.inner.reservations
+    }
+
+    pub(super) fn write_delays(&self) -> &WriteDelays {
+        &self.inner.write_delays
     }
 
     pub(super) fn watchers(&self) -> &Watchers {

@@ -154,7 +154,7 @@ async fn gets_of_one_task_wait_for_the_disk_together() {
 async fn the_keys_of_a_batch_read_wait_for_the_disk_together() {
     let (directory, disk, mut tasks) = (tempfile::tempdir().unwrap(), Arc::default(), TaskSet::new());
     let replica = leader(directory.path(), &disk, &mut tasks).await;
-    let (reading, batch) = (replica.clone(), BatchGet { keys: cold_keys(), read: ReadKind::Follower });
+    let (reading, batch) = (replica.clone(), BatchGet::new(cold_keys(), ReadKind::Follower));
     let read = spawn(async move { reading.batch_get(batch).await });
     check_reads_at_once(&replica, &disk).await;
     assert_eq!(read.await.unwrap().unwrap().0, vec![None; 2 * READS_MAX]);

@@ -7,7 +7,7 @@ use futures::FutureExt as _;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use quorate_api::error::{Error, Result};
-use quorate_api::wire::request::{AttemptQuestion, HoldKeys, InternalRequest, StepRequest};
+use quorate_api::wire::request::{AttemptQuestion, HoldAction, HoldKeys, InternalRequest, StepRequest};
 use quorate_base::types::transaction::{AttemptState, Step, StepOutcome};
 use quorate_base::types::{Key, RequestId};
 use quorate_cluster::node::replicas::replica::{Replica, merge_in_progress};
@@ -90,7 +90,14 @@ pub(crate) async fn hold(host: &Host, hold: HoldKeys, context: Context<'_>) -> R
     let hold = &hold;
     let first = hold.keys.first().ok_or_else(|| Error::invalid("keys", "must not be empty"))?;
     let here = |replica: Replica| async move {
-        replica.group().leading().map(|_| replica.hold(hold.read, hold.keys.clone(), hold.is_release))
+        replica.group().leading()?;
+        let (read, keys) = (hold.read, hold.keys.clone());
+        match hold.action {
+            HoldAction::Hold => replica.hold(read, keys, false),
+            HoldAction::Release => replica.hold(read, keys, true),
+            HoldAction::DelayWrites => replica.delay_writes(read, keys).await,
+        }
+        Ok(())
     };
     host.answer(first, || InternalRequest::hold_keys(hold.clone()), context, here).await
 }

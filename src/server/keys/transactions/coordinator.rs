@@ -147,6 +147,7 @@ impl Coordinator<'_> {
                 return (Err(error), None);
             }
 
+            debug!(%error, ?pause, "write to several shards repeated after a pause");
             // Younger writes wait for this one, so the duration of the attempt counts toward the pause.
             sleep_until(began + pause).await;
         }
@@ -158,7 +159,7 @@ impl Coordinator<'_> {
             Err(error) => return AttemptOutcome::Refused(error),
         };
 
-        let claim = Claim::of_write(self.write);
+        let claim = Claim::of_write(self.write).with_commit_in(&replica.reader().row().descriptor.range);
         // A write that waits for a failed shard must not block keys here.
         *reserved = if suspect.is_none() { replica.maybe_reserve(&claim) } else { None };
 

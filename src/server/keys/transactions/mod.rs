@@ -50,7 +50,7 @@ pub(crate) use recovery::recover;
 
 use quorate_base::env::tasks::{TaskResult, spawn};
 use quorate_base::types::keyspace::is_inside_whole;
-use quorate_base::types::request::{Condition, Mutation, Write, WriteKind};
+use quorate_base::types::request::{KeyCondition, Mutation, Write, WriteKind};
 use quorate_cluster::node::replicas::replica::Replica;
 
 use crate::host_cell::HostCell;
@@ -97,7 +97,7 @@ pub(crate) fn extent(replica: &Replica, write: &Write) -> Extent {
     let WriteKind::Keys { conditions, operations } = &write.kind else {
         return Extent::OneShard(None);
     };
-    let keys = || operations.iter().map(Mutation::key).chain(conditions.iter().map(Condition::key));
+    let keys = || operations.iter().map(Mutation::key).chain(conditions.iter().map(KeyCondition::key));
     let first = keys().next();
     if keys().all(|key| Some(key) == first) {
         return Extent::OneShard(None);

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{BatchGet, KeyRequest};
-use quorate_base::types::request::{Condition, ReadKind, Write, WriteOutcome};
+use quorate_base::types::request::{ReadKind, Write, WriteOutcome};
 use quorate_base::types::transaction::Part;
 use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_cluster::node::replicas::replica::Replica;
@@ -39,7 +39,7 @@ pub(super) async fn failure(
 ) -> Result<Option<WriteOutcome>, (Error, Key)> {
     let is_in_range = |key: &Key| ranges.iter().any(|range| range.contains(key));
     let outside = |part: &Part| -> Vec<Key> {
-        let keys = part.conditions.iter().map(|(_, condition)| condition.key());
+        let keys = part.conditions.iter().filter(|(_, it)| !it.needs_value()).map(|(_, it)| it.key());
         keys.filter(|key| !is_in_range(key)).cloned().collect()
     };
     let parts = [&divided.first].into_iter().chain(&divided.others);
@@ -59,7 +59,7 @@ async fn read_versions(host: &Host, keys: Vec<Key>, until: Instant) -> Vec<(Key,
         return Vec::new();
     };
     let context = Context::of_node(&host.access, Instant::now() + ranges::look_time(until));
-    let get = &BatchGet { keys: keys.clone(), read: ReadKind::Linearizable };
+    let get = &BatchGet::new(keys.clone(), ReadKind::Linearizable);
     let here = |replica: Replica| async move {
         replica.batch_get(get.clone()).await.map(|(found, answered)| (found, vec![answered]))
     };
@@ -74,13 +74,8 @@ async fn read_versions(host: &Host, keys: Vec<Key>, until: Instant) -> Vec<(Key,
 /// The first condition on a key that does not hold. `None` also if the versions do not decide an earlier one.
 fn first_failed(write: &Write, version_of: impl Fn(&Key) -> Option<Timestamp>) -> Option<WriteOutcome> {
     for (number, condition) in write.conditions() {
-        let actual = version_of(condition.key())?;
-        let holds = match condition {
-            Condition::Version { version, .. } => actual == *version,
-            Condition::Exists { .. } => actual != Timestamp::ZERO,
-            Condition::Value { .. } => return None,
-        };
-        if !holds {
+        let actual = version_of(condition.key()).filter(|_| !condition.needs_value())?;
+        if !condition.holds(actual, None) {
             return Some(WriteOutcome::ConditionFailed { condition: number, actual });
         }
     }

@@ -107,7 +107,7 @@ pub(super) async fn look(
     parts: &[KeyRange],
     until: Instant,
 ) -> Result<Seen, (Error, Key)> {
-    let named: BTreeSet<&Key> = write.conditions().map(|(_, condition)| condition.key()).collect();
+    let named: BTreeSet<&Key> = write.named_keys().collect();
     let looks: Vec<_> =
         parts.iter().map(|part| keys_in(host, part.clone(), &named, look_time(until))).collect();
     let keys: Vec<KeyValue> = try_join_all(looks).await?.into_iter().flatten().collect();

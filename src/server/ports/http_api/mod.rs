@@ -5,7 +5,6 @@
 
 mod refusal;
 mod query;
-mod scan;
 mod write_body;
 pub mod decode_any;
 mod watch_lines;

@@ -15,6 +15,7 @@ use uuid::Uuid;
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::convert::kv::{decode_history_page, decode_version};
+use quorate_api::wire::cursor::{Cursor, range_message};
 use quorate_api::wire::output::{change_object, insert_bytes};
 use quorate_api::wire::proto::v1;
 use quorate_api::wire::proto::v1::condition::Must;
@@ -23,6 +24,7 @@ use quorate_api::wire::proto::v1::write_response::Outcome;
 use quorate_base::types::caller::Caller;
 use quorate_base::types::key::VALUE_BYTES_MAX;
 use quorate_base::types::keyspace::outside_etcd;
+use quorate_base::types::number::OutOfBounds;
 use quorate_base::types::{Key, KeyRange, RequestId};
 
 use crate::memory::budget::Claim;
@@ -30,7 +32,6 @@ use crate::memory::budgets::Receiver;
 use crate::ports::grpc::kv::{KvService, PAGE_KEYS_MAX};
 use crate::ports::http_api::query::{Query, decoded, number_in};
 use crate::ports::http_api::refusal::{Refusal, json_response};
-use crate::ports::http_api::scan::{Cursor, range_message};
 use crate::ports::http_api::{watch_lines, write_body};
 use crate::ports::request_budget::BYTES_MIN;
 
@@ -389,6 +390,7 @@ fn not_as_expected(
             let range = KeyRange { start: start.clone(), end: (!end.is_empty()).then(|| end.clone()) };
             format!("range {range} has a key that no condition names, with the version {version}")
         }
+        (Some(Must::AtLeast(_) | Must::AtMost(_)), _) => OutOfBounds::reason(&condition.key),
         (_, 0) => format!("key {key} is not as expected: it does not exist"),
         (_, version) => format!("key {key} is not as expected: its version is {version}"),
     };
@@ -401,5 +403,8 @@ fn not_as_expected(
     let mut refusal = Refusal::with_message(StatusCode::PRECONDITION_FAILED, "CONDITION_FAILED", &message);
     refusal.object.insert("condition".to_owned(), failed.condition.into());
     refusal.object.insert("version".to_owned(), failed.actual.to_string().into());
+    if matches!(condition.must, Some(Must::AtLeast(_) | Must::AtMost(_))) {
+        insert_bytes(&mut refusal.object, "out_of_bounds", &condition.key);
+    }
     refusal
 }

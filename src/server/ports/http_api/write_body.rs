@@ -14,14 +14,16 @@ use serde::{Deserialize, Deserializer};
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::convert::KEYS_MAX;
+use quorate_api::wire::convert::kv::{encode_condition, stored_bounds};
+use quorate_api::wire::cursor::range_message;
 use quorate_api::wire::proto::v1;
 use quorate_api::wire::proto::v1::condition::Must;
 use quorate_api::wire::proto::v1::operation::{Add, AddWithTtl, Delete, Kind, Put, PutWithTtl};
-use quorate_base::types::request::RANGES_MAX;
+use quorate_base::types::number::Bounds;
+use quorate_base::types::request::{KeyCondition, RANGES_MAX};
 use quorate_base::types::{KeyRange, Ttl};
 
 use crate::ports::http_api::query::range_of;
-use crate::ports::http_api::scan::range_message;
 
 /// Errors of the parser quote the input.
 const REASON_LETTERS_MAX: usize = 300;
@@ -74,6 +76,8 @@ enum Operation {
         key: Option<String>,
         key_base64: Option<String>,
         amount: Amount,
+        at_least: Option<Amount>,
+        at_most: Option<Amount>,
         ttl_s: Option<Ttl>,
     },
 }
@@ -89,8 +93,10 @@ pub(super) fn parse(body: &[u8]) -> Result<(Vec<v1::Condition>, Vec<v1::Operatio
     let Write { conditions, operations } = serde_json::from_slice(body).map_err(|error| {
         Error::invalid("body", error.to_string().chars().take(REASON_LETTERS_MAX).collect::<String>())
     })?;
-    let conditions = conditions.into_iter().map(condition_of).collect::<Result<_>>()?;
-    Ok((conditions, operations.into_iter().map(operation_of).collect::<Result<_>>()?))
+    let mut conditions: Vec<_> = conditions.into_iter().map(condition_of).collect::<Result<_>>()?;
+    let operations = operations.into_iter().map(|operation| operation_of(operation, &mut conditions));
+    let operations = operations.collect::<Result<_>>()?;
+    Ok((conditions, operations))
 }
 
 pub(super) fn put(key: Bytes, value: Bytes, ttl_s: Option<u32>) -> v1::Operation {
@@ -138,7 +144,8 @@ fn range_condition(range: Option<KeyRange>, no_other_keys: Option<bool>) -> Resu
     Ok(v1::Condition { key: Bytes::new(), must: Some(Must::NoOtherKeys(range_message(&range))) })
 }
 
-fn operation_of(operation: Operation) -> Result<v1::Operation> {
+/// The bounds of an addition are appended to the conditions.
+fn operation_of(operation: Operation, conditions: &mut Vec<v1::Condition>) -> Result<v1::Operation> {
     let kind = match operation {
         Operation::Put { key, key_base64, value, value_base64, ttl_s } => {
             let (key, value) = (required("key", key, key_base64)?, required("value", value, value_base64)?);
@@ -147,8 +154,11 @@ fn operation_of(operation: Operation) -> Result<v1::Operation> {
         Operation::Delete { key, key_base64 } => {
             Kind::Delete(Delete { key: required("key", key, key_base64)? })
         }
-        Operation::Add { key, key_base64, amount: Amount(amount), ttl_s } => {
+        Operation::Add { key, key_base64, amount: Amount(amount), at_least, at_most, ttl_s } => {
             let key = required("key", key, key_base64)?;
+            let bounds = Bounds::new(at_least.map(|it| it.0), at_most.map(|it| it.0));
+            let stored = stored_bounds(bounds, amount)?;
+            conditions.extend(KeyCondition::within(&key, stored).map(encode_condition));
             match ttl_s {
                 None => Kind::Add(Add { key, amount }),
                 Some(ttl) => Kind::AddWithTtl(AddWithTtl { key, amount, ttl_s: ttl.seconds() }),
@@ -266,6 +276,14 @@ mod tests {
             parse("\u{feff}{\"operations\":[{\"add\":{\"key\":\"a\",\"amount\":\"-7\"}}]}".as_bytes())
                 .unwrap();
         assert_eq!(operations[0].kind, Some(Kind::Add(Add { key: "a".into(), amount: -7 })));
+    }
+
+    #[test]
+    fn the_bounds_of_a_sum_follow_the_conditions() {
+        let add = r#"{"add":{"key":"a","amount":-2,"at_least":0,"at_most":"9"}}"#;
+        let body = format!(r#"{{"conditions":[{{"key":"b","exists":true}}],"operations":[{add}]}}"#);
+        let musts: Vec<_> = parse(body.as_bytes()).unwrap().0.into_iter().filter_map(|it| it.must).collect();
+        assert_eq!(musts, [Must::Exists(true), Must::AtLeast(2), Must::AtMost(11)]);
     }
 
     fn conditions(list: &str) -> Result<Vec<v1::Condition>> {

@@ -33,7 +33,7 @@ use quorate_base::codec::layout;
 use quorate_base::codec::layout::Family;
 use quorate_base::types::log::{LogEntry, Payload};
 use quorate_base::types::read::{ConsistentSnapshot, Scan};
-use quorate_base::types::request::{Condition, Mutation, ReadKind, Write, WriteKind, WriteOutcome};
+use quorate_base::types::request::{KeyCondition, Mutation, ReadKind, Write, WriteKind, WriteOutcome};
 use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor, Size};
 use quorate_base::types::{Key, KeyRange, NodeId, Position, ReplicaId, RequestId, ShardId, Timestamp, Value};
 
@@ -219,10 +219,10 @@ impl Leader {
             6 => {
                 let version = model.timestamp(&second).plus(u64::from(number % 2));
                 let key = second.clone();
-                (vec![Condition::Version { key, version }], vec![put(&first)])
+                (vec![KeyCondition::Version { key, version }], vec![put(&first)])
             }
             7 => {
-                let conditions = vec![Condition::Exists { key: second.clone() }];
+                let conditions = vec![KeyCondition::Exists { key: second.clone() }];
                 (conditions, vec![delete(&first)])
             }
             8 if first != second => (Vec::new(), vec![delete(&first), put(&second)]),

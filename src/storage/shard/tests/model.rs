@@ -47,21 +47,15 @@ impl Model {
         let (deleted, changed, resume) = match &write.kind {
             WriteKind::Keys { conditions, operations } => {
                 let keys = operations.iter().map(Mutation::key);
-                let mut keys = keys.chain(conditions.iter().map(Condition::key));
+                let mut keys = keys.chain(conditions.iter().map(KeyCondition::key));
                 if let Some(key) = keys.find(|key| !here.contains(key)) {
                     let key = key.clone();
                     return WriteOutcome::Spanning { key };
                 }
                 for (number, condition) in (0..).zip(conditions) {
                     let actual = self.timestamp(condition.key());
-                    let holds = match condition {
-                        Condition::Version { version, .. } => actual == *version,
-                        Condition::Exists { .. } => actual != Timestamp::ZERO,
-                        Condition::Value { key, value } => {
-                            self.at(key, Timestamp::MAX).is_some_and(|(_, found)| found == *value)
-                        }
-                    };
-                    if !holds {
+                    let stored = self.at(condition.key(), Timestamp::MAX).map(|(_, value)| value);
+                    if !condition.holds(actual, stored.as_deref()) {
                         let condition = number;
                         return WriteOutcome::ConditionFailed { condition, actual };
                     }

@@ -28,7 +28,7 @@ fn changing(number: u8) -> Part {
 }
 
 fn checking(number: u8) -> Part {
-    let absent = Condition::Version { key: key(number), version: Timestamp::ZERO };
+    let absent = KeyCondition::Version { key: key(number), version: Timestamp::ZERO };
     Part { conditions: vec![(0, absent)], operations: Vec::new() }
 }
 

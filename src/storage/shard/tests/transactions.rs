@@ -113,7 +113,7 @@ impl Bank {
                 key: key(account),
                 value: balance.to_string().into(),
             };
-            let version = |account: u8| Condition::Version {
+            let version = |account: u8| KeyCondition::Version {
                 key: key(account),
                 version: balances[usize::from(account)].0,
             };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_base::types::request::{Condition, Mutation, Requirement, Write, WriteAnswer, WriteKind};
+use quorate_base::types::request::{KeyCondition, Mutation, Requirement, Write, WriteAnswer, WriteKind};
 use quorate_base::types::{Key, Timestamp, Value};
 
 use crate::observed::{Answer, Asked, Observed, value_left};
@@ -168,11 +168,12 @@ fn all_hold(history: &[Observed], map: &mut Map, write: &Write) -> bool {
         && write.conditions().all(|(_, condition)| condition_holds(history, map, condition))
 }
 
-fn condition_holds(history: &[Observed], map: &mut Map, condition: &Condition) -> bool {
+fn condition_holds(history: &[Observed], map: &mut Map, condition: &KeyCondition) -> bool {
     match condition {
-        Condition::Version { key, version } => is_at(history, map, key, *version),
-        Condition::Value { key, value } => holds_value(map, key, value),
-        Condition::Exists { key } => map.contains_key(key),
+        KeyCondition::Version { key, version } => is_at(history, map, key, *version),
+        KeyCondition::Value { key, value } => holds_value(map, key, value),
+        KeyCondition::Exists { key } => map.contains_key(key),
+        KeyCondition::AtLeast { .. } | KeyCondition::AtMost { .. } => unreachable!("no sample has numbers"),
     }
 }
 

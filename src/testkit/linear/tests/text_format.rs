@@ -17,7 +17,8 @@
 use bytes::Bytes;
 
 use quorate_base::types::request::{
-    Answered, Condition, KeyValue, Mutation, ReadKind, Requirement, Versioned, Write, WriteAnswer, WriteKind,
+    Answered, KeyCondition, KeyValue, Mutation, ReadKind, Requirement, Versioned, Write, WriteAnswer,
+    WriteKind,
 };
 use quorate_base::types::{KeyRange, ReplicaId, RequestId, ShardId, Timestamp};
 
@@ -122,13 +123,13 @@ fn requirement(word: &str) -> Requirement {
     }
 }
 
-fn condition(word: &str) -> Condition {
+fn condition(word: &str) -> KeyCondition {
     if let Some((key, at)) = word.split_once('@') {
-        return Condition::Version { key: bytes(key), version: version(at) };
+        return KeyCondition::Version { key: bytes(key), version: version(at) };
     }
     match word.split_once('=') {
-        Some((key, value)) => Condition::Value { key: bytes(key), value: bytes(value) },
-        None => Condition::Exists { key: bytes(word) },
+        Some((key, value)) => KeyCondition::Value { key: bytes(key), value: bytes(value) },
+        None => KeyCondition::Exists { key: bytes(word) },
     }
 }
 

@@ -2,15 +2,15 @@
 
 use clap::Args;
 
-use quorate_api::error::Error;
-use quorate_base::types::Ttl;
+use quorate_api::error::{Effect, Error};
 use quorate_base::types::number;
-use quorate_base::types::number::NoSum;
+use quorate_base::types::number::{Bounds, NoSum, OutOfBounds};
+use quorate_base::types::{Key, Ttl};
 use quorate_client::Kv;
 use quorate_client::kv::ReadOptions;
 
 use crate::commands::common::context::Context;
-use crate::commands::common::failure::Failure;
+use crate::commands::common::failure::{Failure, Retry};
 use crate::commands::common::text;
 use crate::commands::data::keys::{
     EncodingArgs, KeyspaceArgs, RetryArgs, failure_of_unrepeatable, key_object,
@@ -27,12 +27,15 @@ that does not exist counts as 0.
 With --ttl, a new counter ends after this time, and further additions with --ttl keep that end. The
 time counts in full seconds of the clock, so the counter can begin again up to a second early.
 
+With --at-least or --at-most, the command exits with 1 and changes nothing if the sum would be outside
+these bounds.
+
 Exits with 5 if it is unknown whether the amount was added: then repeat the command with the
 --request-id that it prints.
 
 Example:
   quorate add visits 1
-  quorate add stock/apples -5
+  quorate add stock/apples -5 --at-least 0
   quorate add requests/alice 1 --ttl 1m
   quorate add --keyspace counters visits 1")]
 pub struct AddArgs {
@@ -40,6 +43,12 @@ pub struct AddArgs {
     key: String,
     /// What to add; may be negative
     amount: i64,
+    /// Add only if the sum is at least this
+    #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
+    at_least: Option<i64>,
+    /// Add only if the sum is at most this
+    #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
+    at_most: Option<i64>,
     /// If the key does not exist, delete it after this time, such as 30s or 12h
     #[arg(long, value_name = "TIME", value_parser = text::decode_ttl)]
     ttl: Option<Ttl>,
@@ -54,12 +63,10 @@ pub struct AddArgs {
 pub async fn run(args: AddArgs, context: &Context) -> Result<(), Failure> {
     let key = args.encoding.decode("KEY", &args.key)?;
     let kv = args.keyspace.kv(context)?;
-    let added = match args.ttl {
-        None => kv.add(key.clone(), args.amount, args.retry.options()).await,
-        Some(ttl) => kv.add_with_ttl(key.clone(), args.amount, ttl, args.retry.options()).await,
-    };
-    let added = match added {
-        Ok(added) => added,
+    let bounds = Bounds::new(args.at_least, args.at_most);
+    let added = match kv.add_within(key.clone(), args.amount, bounds, args.ttl, args.retry.options()).await {
+        Ok(Some(added)) => added,
+        Ok(None) => return Err(out_of_bounds(key)),
         Err(error) => return Err(failure_of_addition(error, &kv).await),
     };
     let number = added.number.to_string();
@@ -68,6 +75,14 @@ pub async fn run(args: AddArgs, context: &Context) -> Result<(), Failure> {
     object.insert("version".into(), text::timestamp(added.version).into());
     object.insert("request_id".into(), added.id.to_string().into());
     context.print_result(object, &number)
+}
+
+pub(crate) fn out_of_bounds(key: Key) -> Failure {
+    Failure {
+        effect: Some(Effect::None),
+        retry: Some(Retry::AfterChange),
+        ..Failure::error(OutOfBounds::new(key).to_string()).with_kind("CONDITION_FAILED")
+    }
 }
 
 /// The failure of a write that adds. It shows a value that is no number, which may look like one, such as `5\n`.

@@ -1,36 +1,31 @@
-//! Commands for single keys and for ranges: get, put, cas, scan.
+//! Commands for single keys: get, put and cas. Also the arguments that other commands for keys share.
 //!
 //! `get` prints exactly the bytes of the value, so that files and pipes receive what was stored. It adds a
 //! newline only on a terminal.
 
-use std::cell::Cell;
 use std::io::Read;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use futures::StreamExt;
-use serde_json::{Map, Value as Json, json};
+use serde_json::{Map, Value as Json};
 use tokio::time::Instant;
 
 use quorate_api::error::{Effect, Error};
-use quorate_api::wire::request::Page;
 use quorate_base::types::key::VALUE_BYTES_MAX;
 use quorate_base::types::keyspace::{KeyspaceName, outside_etcd};
-use quorate_base::types::request::{Condition, KeyValue, Operation};
+use quorate_base::types::request::{Condition, KeyCondition, Operation};
 use quorate_base::types::ttl::RESTARTED_MAX;
 use quorate_base::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
 use quorate_client::Kv;
-use quorate_client::kv::{Expiring, Outcome, ReadOptions, ScanOptions, WriteOptions, Written};
+use quorate_client::kv::{Expiring, Outcome, ReadOptions, WriteOptions, Written};
 
 use crate::commands::common::consistency::ConsistencyArgs;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{EXIT_UNKNOWN, Failure, Retry};
-use crate::commands::common::render::counted;
 use crate::commands::common::text;
 use crate::commands::common::text::Encoding;
-use crate::commands::common::waiting::with_progress;
 
 /// Limits for showing a value in an error.
 const VALUE_READ_MAX: Duration = Duration::from_secs(1);
@@ -404,122 +399,6 @@ pub(crate) fn failure_of_unrepeatable(error: Error) -> Failure {
     failure
 }
 
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Prints a key, a tab and its value on each line. Control characters and binary data are escaped; use
--o json or `export` to get exact bytes. Keys of a hash keyspace are listed bucket by bucket and are
-sorted only within each bucket. Keys of etcd clients are left out: read them with etcdctl.
-
-Example:
-  quorate scan --prefix user/ --limit 10
-  quorate scan --prefix account/ --at now
-  quorate scan --prefix session/ --count
-  quorate scan --start a --end m --reverse --keys-only -o json
-  quorate scan --keyspace orders --prefix 2024-")]
-pub struct ScanArgs {
-    #[command(flatten)]
-    range: RangeArgs,
-    /// Maximum number of keys; 0 for all
-    #[arg(long, default_value_t = 1_000)]
-    limit: u64,
-    /// List keys in descending order
-    #[arg(long)]
-    reverse: bool,
-    /// Print no values
-    #[arg(long)]
-    keys_only: bool,
-    /// Print only the number of all keys in the range
-    #[arg(long, conflicts_with_all = ["limit", "reverse", "keys_only"])]
-    count: bool,
-    #[command(flatten)]
-    consistency: ConsistencyArgs,
-    #[command(flatten)]
-    keyspace: KeyspaceArgs,
-    #[command(flatten)]
-    encoding: EncodingArgs,
-}
-
-/// Lists the keys of a range.
-pub async fn scan(args: ScanArgs, context: &Context) -> Result<(), Failure> {
-    let mut options = ScanOptions::of(args.range.range(&args.encoding)?);
-    options.limit = (args.limit > 0).then_some(args.limit);
-    options.reverse = args.reverse;
-    options.keys_only = args.keys_only;
-    let kv = args.keyspace.kv(context)?.for_one_cluster();
-    options.options = args.consistency.options(&kv, options.range.clone()).await?;
-    let mut parts = args.keyspace.parts(&options.range);
-    if args.count {
-        let count = Cell::new(0);
-        let progress = || format!("counted {} so far", counted(count.get(), "key"));
-        with_progress(count_keys(&kv, parts, options, &count), progress, context).await?;
-        let count = count.get();
-        return context.print_result(json!({ "count": count }), &count.to_string());
-    }
-    if args.reverse {
-        parts.reverse();
-    }
-    let (mut has_rest, mut is_told) = (false, false);
-    for range in parts {
-        // The rest of the keys may be in this part.
-        has_rest = options.limit == Some(0);
-        let mut pages = kv.scan(ScanOptions { range, ..options.clone() });
-        while let Some(page) = pages.next().await {
-            let page = page?;
-            if page.unordered.is_some() && !is_told {
-                let order = "this is a hash keyspace: keys are listed bucket by bucket, sorted only within each bucket";
-                context.environment.notify(order);
-                is_told = true;
-            }
-            print_page(&page, args.keys_only, context)?;
-            context.environment.flush()?;
-            options.limit = options.limit.map(|left| left.saturating_sub(page.items.len() as u64));
-            has_rest = page.rest.is_some_and(|rest| !rest.is_empty());
-        }
-    }
-    if has_rest {
-        context.environment.notify("there may be more keys: see --limit");
-    }
-    Ok(())
-}
-
-async fn count_keys(
-    kv: &Kv,
-    parts: Vec<KeyRange>,
-    options: ScanOptions,
-    count: &Cell<usize>,
-) -> Result<(), Failure> {
-    for range in parts {
-        let mut pages = kv.scan(ScanOptions { range, limit: None, keys_only: true, ..options.clone() });
-        while let Some(page) = pages.next().await {
-            count.set(count.get() + page?.items.len());
-        }
-    }
-    Ok(())
-}
-
-fn print_page(page: &Page, keys_only: bool, context: &Context) -> Result<(), Failure> {
-    for KeyValue { key, versioned } in &page.items {
-        if context.is_json() {
-            let mut object = key_object(key);
-            if !keys_only {
-                text::insert_bytes(&mut object, "value", &versioned.value);
-            }
-            text::insert_ttl(&mut object, page.ttls.get(key).copied());
-            object.insert("version".into(), text::timestamp(versioned.version).into());
-            context.print_json(object)?;
-            continue;
-        }
-        let key = text::shown(key);
-        if keys_only {
-            context.environment.print(format!("{key}\n"))?;
-        } else {
-            let value = text::shown(&versioned.value);
-            context.environment.print(format!("{key}\t{value}\n"))?;
-        }
-    }
-    Ok(())
-}
-
 pub(super) async fn print_conditional(
     condition: &Condition,
     written: Written,
@@ -527,15 +406,17 @@ pub(super) async fn print_conditional(
     context: &Context,
 ) -> Result<(), Failure> {
     match written.outcome {
-        Outcome::ConditionFailed { actual, .. } => Err(failure_of_condition(condition, actual, kv).await),
+        Outcome::ConditionFailed { actual, .. } => {
+            Err(failure_of_condition(&condition.clone().into(), actual, kv).await)
+        }
         Outcome::Done { .. } => print_written(condition.key(), written, context),
     }
 }
 
 /// Like [`not_as_expected`]. If a value was expected, it shows the actual one, unless that cannot be read or has changed again.
-pub(crate) async fn failure_of_condition(condition: &Condition, actual: Timestamp, kv: &Kv) -> Failure {
+pub(crate) async fn failure_of_condition(condition: &KeyCondition, actual: Timestamp, kv: &Kv) -> Failure {
     let mut failure = not_as_expected(condition.key(), actual);
-    if !matches!(condition, Condition::Value { .. }) || actual == Timestamp::ZERO {
+    if !matches!(condition, KeyCondition::Value { .. }) || actual == Timestamp::ZERO {
         return failure;
     }
     let options = ReadOptions { deadline: Some(VALUE_READ_MAX), ..ReadOptions::default() };

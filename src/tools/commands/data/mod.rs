@@ -1,6 +1,7 @@
 //! Commands that read and write keys.
 
 pub mod keys;
+pub mod scan;
 pub mod delete;
 pub mod add;
 pub(crate) mod watch_portion;

@@ -15,7 +15,8 @@ use tokio::time::timeout;
 
 use quorate_api::error::{Effect, Error};
 use quorate_base::types::duration::months_warning;
-use quorate_base::types::request::{Condition, Mutation, Requirement};
+use quorate_base::types::number::Bounds;
+use quorate_base::types::request::{KeyCondition, Mutation, Requirement};
 use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_client::Kv;
 use quorate_client::kv::{Outcome, ScanOptions};
@@ -61,6 +62,8 @@ Each line is a condition or a change:
   add-ttl KEY AMOUNT TIME     add to a counter, as `quorate add --ttl`
   delete KEY                  delete a key
   add KEY AMOUNT              add to a number, as `quorate add`
+Both additions can end with at-least NUMBER, at-most NUMBER or both, which limit the sum. If many
+commands change one key, put its change first.
 Put keys and values with spaces in quotes: 'a b' or \"a b\". Between double quotes, write \\\" for a
 quote and \\\\ for a backslash. In a word that does not begin with a quote, quotes and backslashes are
 text. # before a word begins a comment.
@@ -116,6 +119,9 @@ pub async fn run(args: TxnArgs, context: &Context) -> Result<(), Failure> {
                 return Err(Error::reused_request_id().into());
             };
             let failure = match requirement {
+                Requirement::Key(condition) if condition.is_bound() => {
+                    add::out_of_bounds(condition.key().clone())
+                }
                 Requirement::Key(condition) => keys::failure_of_condition(condition, actual, &kv).await,
                 Requirement::NoOtherKeys(range) => {
                     let other = timeout(SEARCH_MAX, other_key(range, &requirements, actual, &kv)).await;
@@ -149,8 +155,12 @@ async fn other_key(
     version: Timestamp,
     kv: &Kv,
 ) -> Option<Key> {
-    let named: BTreeSet<&Key> =
-        requirements.iter().filter_map(Requirement::condition).map(Condition::key).collect();
+    let named: BTreeSet<&Key> = requirements
+        .iter()
+        .filter_map(Requirement::condition)
+        .filter(|it| !it.is_bound())
+        .map(KeyCondition::key)
+        .collect();
     let limit = Some(named.len() as u64 + 1);
     let mut pages = kv.scan(ScanOptions { limit, keys_only: true, ..ScanOptions::of(range.clone()) });
     loop {
@@ -220,6 +230,7 @@ impl Script {
             let Some((first, arguments)) = words.split_first() else {
                 continue;
             };
+            let (arguments, bounds) = split_bounds(first, arguments).map_err(at_line)?;
             match parse_line(first, arguments, &decode).map_err(at_line)? {
                 Line::Condition(requirement) => {
                     script.requirements.push(requirement);
@@ -229,6 +240,10 @@ impl Script {
                     if let Some(earlier) = changed_at.insert(operation.key().clone(), number) {
                         let key = text::shown(operation.key());
                         return Err(at_line(format!("line {earlier} already changes the key {key}")));
+                    }
+                    for condition in conditions_of_bounds(&operation, bounds).map_err(at_line)? {
+                        script.requirements.push(Requirement::Key(condition));
+                        script.condition_lines.push(number);
                     }
                     script.operations.push(operation);
                     if first.ends_with("-ttl") && script.warning.is_none() {
@@ -258,7 +273,38 @@ fn lines(content: &str) -> impl Iterator<Item = &str> {
 /// Whether a line has exactly the words of one condition or change.
 fn is_complete(line: &str) -> bool {
     let words = split_words(line).unwrap_or_default();
-    FORMS.iter().any(|(name, form)| words.len() == 1 + form.split(' ').count() && words[0] == *name)
+    let Some((first, arguments)) = words.split_first() else { return false };
+    let Ok((arguments, _)) = split_bounds(first, arguments) else { return false };
+    FORMS.iter().any(|(name, form)| arguments.len() == form.split(' ').count() && first == name)
+}
+
+/// Takes the bounds from the end of an addition.
+fn split_bounds<'w>(first: &str, mut arguments: &'w [String]) -> Result<(&'w [String], Bounds), String> {
+    let mut bounds = Bounds::default();
+    while let ("add" | "add-ttl", [before @ .., name, number]) = (first, arguments) {
+        let bound = match name.as_str() {
+            // A key can have such a name.
+            _ if before.len() < 2 => break,
+            "at-least" => Bounds::at_least,
+            "at-most" => Bounds::at_most,
+            _ => break,
+        };
+        bounds = bounds.and(bound(whole_number(number)?));
+        arguments = before;
+    }
+    Ok((arguments, bounds))
+}
+
+fn conditions_of_bounds(operation: &Mutation, bounds: Bounds) -> Result<Vec<KeyCondition>, String> {
+    let (Mutation::Add { key, amount } | Mutation::AddWithTtl { key, amount, .. }) = operation else {
+        return Ok(Vec::new());
+    };
+    let stored = bounds.before_adding(*amount).map_err(|reason| reason.to_string())?;
+    Ok(KeyCondition::within(key, stored).collect())
+}
+
+fn whole_number(text: &str) -> Result<i64, String> {
+    text.parse().map_err(|_| format!("{text:?} is not a whole number"))
 }
 
 fn parse_line(
@@ -266,7 +312,6 @@ fn parse_line(
     arguments: &[String],
     decode: impl Fn(&str) -> Result<bytes::Bytes, String>,
 ) -> Result<Line, String> {
-    let amount_of = |text: &str| text.parse::<i64>().map_err(|_| format!("{text:?} is not a whole number"));
     let ttl_of =
         |time: &str| text::decode_ttl(time).map_err(|reason| format!("time to live {time:?}: {reason}"));
     let condition = match (first, arguments) {
@@ -275,13 +320,13 @@ fn parse_line(
         }
         ("delete", [key]) => return Ok(Line::Operation(Mutation::Delete { key: decode(key)? })),
         ("add", [key, amount]) => {
-            return Ok(Line::Operation(Mutation::Add { key: decode(key)?, amount: amount_of(amount)? }));
+            return Ok(Line::Operation(Mutation::Add { key: decode(key)?, amount: whole_number(amount)? }));
         }
         ("put-ttl", [key, value, time]) => {
             return Ok(Line::Operation(Mutation::put(decode(key)?, decode(value)?, Some(ttl_of(time)?))));
         }
         ("add-ttl", [key, amount, time]) => {
-            let (key, amount, ttl) = (decode(key)?, amount_of(amount)?, ttl_of(time)?);
+            let (key, amount, ttl) = (decode(key)?, whole_number(amount)?, ttl_of(time)?);
             return Ok(Line::Operation(Mutation::AddWithTtl { key, amount, ttl }));
         }
         ("expect-no-other", [prefix]) => {
@@ -295,13 +340,13 @@ fn parse_line(
             }
             return Ok(Line::Condition(Requirement::NoOtherKeys(range)));
         }
-        ("expect", [key, value]) => Condition::Value { key: decode(key)?, value: decode(value)? },
+        ("expect", [key, value]) => KeyCondition::Value { key: decode(key)?, value: decode(value)? },
         ("expect-version", [key, version]) => {
             let version = version.parse().map_err(|_| format!("{version:?} is not a version"))?;
-            Condition::Version { key: decode(key)?, version: Timestamp(version) }
+            KeyCondition::Version { key: decode(key)?, version: Timestamp(version) }
         }
-        ("expect-absent", [key]) => Condition::Version { key: decode(key)?, version: Timestamp::ZERO },
-        ("expect-present", [key]) => Condition::Exists { key: decode(key)? },
+        ("expect-absent", [key]) => KeyCondition::Version { key: decode(key)?, version: Timestamp::ZERO },
+        ("expect-present", [key]) => KeyCondition::Exists { key: decode(key)? },
         _ => return Err(misspelt(first, arguments.len())),
     };
     Ok(Line::Condition(Requirement::Key(condition)))
@@ -311,7 +356,8 @@ fn misspelt(first: &str, arguments: usize) -> String {
     if let Some((name, form)) = FORMS.iter().find(|(name, _)| *name == first) {
         let (expected, quote) = (form.split(' ').count(), "put words with spaces in quotes");
         let hint = if arguments > expected { format!("; {quote}") } else { String::new() };
-        return format!("write {name} {form}{hint}");
+        let bounds = if name.starts_with("add") { " [at-least NUMBER] [at-most NUMBER]" } else { "" };
+        return format!("write {name} {form}{bounds}{hint}");
     }
     let names = FORMS.map(|(name, _)| name).join(", ");
     format!("{first:?} is none of {names}")

@@ -7,8 +7,9 @@ use bytes::Bytes;
 
 use quorate_base::types::key::KEY_BYTES_MAX;
 use quorate_base::types::keyspace::KeyspaceName;
+use quorate_base::types::number::Bounds;
 use quorate_base::types::request::{
-    Condition, DELETE_RANGE_KEYS_MAX, Mutation, RANGES_MAX, ReadKind, Requirement, Write, WriteKind,
+    DELETE_RANGE_KEYS_MAX, KeyCondition, Mutation, RANGES_MAX, ReadKind, Requirement, Write, WriteKind,
 };
 use quorate_base::types::{ClusterId, Key, KeyRange, RequestId, Timestamp, Ttl};
 
@@ -54,7 +55,7 @@ pub fn decode_batch_get(request: v1::BatchGetRequest) -> Result<ForCluster<Batch
     let keys = request.keys.into_iter().map(|key| size.key("keys", key));
     let keys = keys.collect::<Result<Vec<_>>>()?;
     let read = decode_read_kind(request.read, request.freshness)?;
-    Ok((BatchGet { keys, read }, cluster))
+    Ok((BatchGet { keys, read, delays_writes: request.delay_writes }, cluster))
 }
 
 pub fn decode_put(request: v1::PutRequest, id: RequestId) -> Result<ForCluster<Write>> {
@@ -203,9 +204,13 @@ fn decode_condition(v1::Condition { key, must }: v1::Condition, size: &mut Size)
     };
 
     let condition = match required("conditions.must", must)? {
-        Must::Version(version) => Condition::Version { key, version: Timestamp(version) },
-        Must::Value(value) => Condition::Value { value: size.value("conditions.value", &key, value)?, key },
-        Must::Exists(true) => Condition::Exists { key },
+        Must::Version(version) => KeyCondition::Version { key, version: Timestamp(version) },
+        Must::Value(value) => {
+            KeyCondition::Value { value: size.value("conditions.value", &key, value)?, key }
+        }
+        Must::Exists(true) => KeyCondition::Exists { key },
+        Must::AtLeast(bound) => KeyCondition::AtLeast { key, bound },
+        Must::AtMost(bound) => KeyCondition::AtMost { key, bound },
         Must::Exists(false) => {
             let reason = "must be true; to require an absent key, use version 0";
             return Err(Error::invalid("conditions.exists", reason));
@@ -290,6 +295,7 @@ pub fn encode_get(get: Get, cluster: Option<ClusterId>) -> v1::GetRequest {
 pub fn encode_batch_get(batch: BatchGet, cluster: Option<ClusterId>) -> v1::BatchGetRequest {
     v1::BatchGetRequest {
         keys: batch.keys,
+        delay_writes: batch.delays_writes,
         read: encode_read_kind(batch.read),
         freshness: encode_freshness(batch.read),
         cluster_id: cluster_bytes(cluster),
@@ -387,12 +393,19 @@ fn encode_requirement(requirement: Requirement) -> v1::Condition {
     }
 }
 
-fn encode_condition(condition: Condition) -> v1::Condition {
+/// The bounds for the stored number, if its sum with `amount` must be within `bounds`.
+pub fn stored_bounds(bounds: Bounds, amount: i64) -> Result<Bounds> {
+    bounds.before_adding(amount).map_err(|reason| Error::invalid("bounds", reason.to_string()))
+}
+
+pub fn encode_condition(condition: KeyCondition) -> v1::Condition {
     use v1::condition::Must;
     let (key, must) = match condition {
-        Condition::Version { key, version } => (key, Must::Version(version.0)),
-        Condition::Value { key, value } => (key, Must::Value(value)),
-        Condition::Exists { key } => (key, Must::Exists(true)),
+        KeyCondition::Version { key, version } => (key, Must::Version(version.0)),
+        KeyCondition::Value { key, value } => (key, Must::Value(value)),
+        KeyCondition::Exists { key } => (key, Must::Exists(true)),
+        KeyCondition::AtLeast { key, bound } => (key, Must::AtLeast(bound)),
+        KeyCondition::AtMost { key, bound } => (key, Must::AtMost(bound)),
     };
     v1::Condition { key, must: Some(must) }
 }

@@ -1,0 +1,226 @@
+//! Runs the function of a transaction until it commits: decides when, and how, the next run begins.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use quorate_api::error::{Error, Result};
+use quorate_base::env::sync::Locked;
+use quorate_base::types::{Key, Ttl};
+
+use super::{Committed, FunctionError, Run, RunOutcome, Transaction, TransactionError, WRITE_TIME_MIN};
+use crate::kv::Kv;
+use crate::lines::{Subject, Ticket, Turn};
+use crate::read_set::Conflict;
+
+/// The pause between quick runs of a function starts here, and doubles up to `PAUSE_QUICK_MAX`.
+const PAUSE_FIRST: Duration = Duration::from_millis(5);
+const PAUSE_QUICK_MAX: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// After a run that has scanned, each conflict multiplies the pause by this factor. After a few conflicts, the runs of
+/// dozens of clients must fit into one pause.
+const GROWTH_AFTER_SCAN: u32 = 8;
+/// Limits a long pause to `left * (left / HURRY_SCALE)`, where `left` is the time until the deadline.
+/// See `pause_after` for the reason.
+const HURRY_SCALE: Duration = Duration::from_secs(40);
+/// A transaction with a scan is starving if it has run this often, and has less than this time left.
+const STARVING_RUNS: u32 = 8;
+const STARVING_LEFT: Duration = Duration::from_secs(3);
+const PAUSE_STARVING: Duration = Duration::from_millis(1);
+/// After so many conflicts, a transaction asks the nodes to delay other writes of the keys on which it has lost.
+const CONFLICTS_BEFORE_DELAY: u32 = 2;
+/// Nodes delay no more keys for one request.
+const DELAYED_KEYS_MAX: usize = 16;
+
+impl Kv {
+    /// Runs a function that reads and changes keys. Either all of its changes are applied, at one moment at which
+    /// everything that it has read is current, or none. Otherwise the function runs again, until the deadline of the
+    /// client.
+    ///
+    /// After a conflict, the transactions of this client and its clones that lost on the same key run one at a time.
+    ///
+    /// The function can run several times, so it must have no other effects. While it runs, it can see values of
+    /// different moments, and must not panic because of them. It borrows what it needs, so it is not `async move`.
+    /// A transaction reads up to 1,000 keys, also with scans, and changes up to 1,000. To read a key that others may change meanwhile,
+    /// use [`Kv::get`] inside the function.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if other writes changed the keys in every run. [`Error::Unknown`] if the outcome of the
+    /// write was still unknown at the deadline. The write has been repeated with the same request id until then, and the
+    /// function does not run again. See also [`TransactionError::out_of_bounds`].
+    ///
+    /// # Examples
+    /// ```no_run
+    #[doc = include_str!("../examples/transaction.rs")]
+    /// ```
+    pub async fn transact<T, F>(
+        &self,
+        // Not `AsyncFnMut`: its future could not be spawned, since no bound can say that it is `Send`.
+        mut function: impl FnMut(Transaction) -> F,
+    ) -> Result<Committed<T>, TransactionError>
+    where
+        F: Future<Output = Result<T, FunctionError>>,
+    {
+        let mut runs = Runs::new(self);
+        loop {
+            let kv = runs.prepare_run().await;
+            let began = Instant::now();
+            let run = Arc::<Mutex<Run>>::default();
+            let txn = Transaction { kv: kv.clone(), until: runs.until, run: Arc::clone(&run) };
+            let returned = function(txn).await;
+            let run = std::mem::take(&mut *run.locked());
+
+            let contested = if returned.is_ok() { run.contested() } else { Vec::new() };
+            let commit = match runs.ticket.begin_commit(contested.clone()) {
+                Ok(commit) => commit,
+                Err(subject) => {
+                    runs.wait_for_turn(subject).await?;
+                    continue;
+                }
+            };
+
+            let has_scanned = !run.read.ranges().is_empty();
+            let outcome = run.end(returned, &kv, runs.until).await;
+            drop(commit);
+            match outcome {
+                Ok(RunOutcome::Committed(committed)) => return Ok(committed),
+                Ok(RunOutcome::Conflict(conflict)) => {
+                    runs.wait_after(conflict, &contested, began.elapsed(), has_scanned).await?;
+                }
+                Err(error) => return Err(runs.cause_of(error, began)),
+            }
+        }
+    }
+
+    /// Starts the time to live of a key again, and keeps its value: as for a session that is in use. Without `ttl`, it is
+    /// the one with which the key was stored. Returns whether the key existed. A key that has expired stays absent.
+    pub async fn renew(&self, key: Key, ttl: Option<Ttl>) -> Result<bool> {
+        let renewed = self.transact(async |txn| {
+            let Some(stored) = txn.get_stored(&key).await? else { return Ok(false) };
+            if let Some(ttl) = ttl.or(stored.ttl) {
+                txn.put_with_ttl(&key, stored.value, ttl);
+            }
+            Ok(true)
+        });
+        match renewed.await {
+            Ok(committed) => Ok(committed.returned),
+            Err(TransactionError::Request(error)) => Err(error),
+            Err(TransactionError::Function(error)) => Err(Error::Internal(error.to_string())),
+        }
+    }
+}
+
+/// What a transaction knows between its runs.
+struct Runs<'a> {
+    kv: &'a Kv,
+    until: Instant,
+    ticket: Ticket,
+    conflicts: u32,
+    /// The keys of the last conflicts.
+    lost_keys: Vec<Key>,
+    /// Why the transaction has not committed so far.
+    obstacle: Option<Error>,
+}
+
+impl Runs<'_> {
+    fn new(kv: &Kv) -> Runs<'_> {
+        let until = Instant::now() + kv.sender().deadline();
+        let ticket = Ticket::new(Arc::clone(kv.lines()), kv.keyspace().cloned());
+        Runs { kv, until, ticket, conflicts: 0, lost_keys: Vec::new(), obstacle: None }
+    }
+
+    fn time_left(&self) -> Duration {
+        self.until.saturating_duration_since(Instant::now())
+    }
+
+    /// Returns the client for the next run. Writes without a read never conflict, so they could beat every run.
+    async fn prepare_run(&self) -> Kv {
+        if self.conflicts < CONFLICTS_BEFORE_DELAY || self.lost_keys.is_empty() {
+            return self.kv.clone();
+        }
+
+        // The delayed writes may be those of this client, and have all its permits.
+        let kv = self.kv.with_own_permits();
+        // The run is correct without the delay.
+        let _ = kv.delay_writes(self.lost_keys.clone(), Some(self.time_left())).await;
+        kv
+    }
+
+    /// Waits until the next run may begin. `took` is the duration of the one that has lost.
+    async fn wait_after(
+        &mut self,
+        conflict: Conflict,
+        contested: &[Subject],
+        took: Duration,
+        has_scanned: bool,
+    ) -> Result<()> {
+        self.conflicts += 1;
+        if let Conflict::Key { key, .. } = &conflict {
+            self.lost_keys.retain(|lost| lost != key);
+            self.lost_keys.insert(0, key.clone());
+            self.lost_keys.truncate(DELAYED_KEYS_MAX);
+        }
+
+        let reason =
+            format!("other writes have changed it in each of {} runs; nothing was changed", self.conflicts);
+        let obstacle = Error::unavailable(&conflict, reason);
+        self.obstacle = Some(obstacle.clone());
+
+        // After one change of a key that a crowd only reads, such as a price, its runs do not disturb each other.
+        let needs_line = |subject: &Subject| contested.contains(subject) || self.conflicts > 1;
+        if let Some(subject) = conflict.subject().filter(needs_line)
+            && self.wait_for_turn(subject).await? == Turn::AfterWait
+        {
+            return Ok(());
+        }
+
+        let left = self.time_left();
+        let pause = pause_after(self.conflicts, took, has_scanned, left, self.kv.sender().ids().jitter());
+        if pause >= left {
+            return Err(obstacle);
+        }
+        sleep(pause).await;
+        Ok(())
+    }
+
+    async fn wait_for_turn(&mut self, subject: Subject) -> Result<Turn> {
+        let reason = "other transactions of this client have used it until the deadline; nothing was changed";
+        let obstacle = Error::unavailable(&subject, reason);
+        match self.ticket.wait_for_turn(subject, self.until).await {
+            Turn::Never => Err(obstacle),
+            turn @ (Turn::AtOnce | Turn::AfterWait) => {
+                self.obstacle.get_or_insert(obstacle);
+                Ok(turn)
+            }
+        }
+    }
+
+    /// If the conflicts have left a run too little time, they are the cause of its timeout.
+    fn cause_of(&mut self, error: TransactionError, run_began: Instant) -> TransactionError {
+        let is_timeout = matches!(error, TransactionError::Request(Error::Timeout { .. }));
+        match self.obstacle.take() {
+            Some(obstacle) if is_timeout && run_began + WRITE_TIME_MIN > self.until => obstacle.into(),
+            Some(_) | None => error,
+        }
+    }
+}
+
+/// The pause after a conflict. `took` is the duration of the last run, and `left` the time until the deadline.
+///
+/// - Failing runs delay the run that succeeds, most of all if they have scanned. So a pause is a multiple of `took`.
+/// - Pauses shrink toward the deadline, so that the transactions that have waited longest try most often.
+/// - The jitter reduces a pause by up to half, so that competing transactions do not collide again.
+fn pause_after(runs: u32, took: Duration, has_scanned: bool, left: Duration, jitter: f64) -> Duration {
+    // A run that begins directly after a conflict is just behind the next run of the winner, and nearly always loses. One that
+    // begins during the commit of the winner waits for it, and is then ahead. So the pause is a random part of a run.
+    if has_scanned && runs >= STARVING_RUNS && left < STARVING_LEFT {
+        return PAUSE_STARVING + took.min(PAUSE_QUICK_MAX).mul_f64(jitter);
+    }
+
+    let factor = if has_scanned { GROWTH_AFTER_SCAN.saturating_pow(runs - 1) } else { runs };
+    let deadline_limit = left.mul_f64(left.div_duration_f64(HURRY_SCALE).min(1.0));
+    let long = took.saturating_mul(factor).min(PAUSE_MAX).min(deadline_limit);
+    let quick = PAUSE_FIRST.saturating_mul(1 << (runs - 1).min(10)).min(PAUSE_QUICK_MAX);
+    long.max(quick).mul_f64(1.0 - jitter / 2.0)
+}

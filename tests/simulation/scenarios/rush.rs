@@ -1,0 +1,220 @@
+//! Many buyers of one product, with balances, orders and the stock in three shards, in simulated time.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate::client::kv::{ReadOptions, ScanOptions, WriteOptions};
+use quorate::client::transaction::{FunctionError, TransactionError};
+use quorate::client::{Bounds, Kv, Transaction};
+use quorate::types::report::BOUND_FEATURE_LEVEL;
+use quorate::types::{Key, KeyRange, Ttl, number};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use crate::contention::{slow_down, three_shards};
+use crate::levels::simulated;
+use crate::time_limits::clients;
+
+const STOCK: &str = "z/stock";
+
+async fn put(kv: &Kv, key: &'static str, number: i64) {
+    kv.put(key.into(), number.to_string().into(), WriteOptions::default()).await.unwrap();
+}
+
+async fn number_of(kv: &Kv, key: &'static str) -> i64 {
+    let found = kv.get(key.into(), ReadOptions::default()).await.unwrap().found;
+    found.map_or(0, |found| number::parse(&found.value).unwrap())
+}
+
+/// The stock is the last key in their order, so the transaction must move it to the front.
+async fn buy(txn: Transaction, buyer: usize, reads: bool) -> Result<(), FunctionError> {
+    if reads {
+        txn.get(STOCK).await?;
+    }
+    txn.add_within(STOCK, -1, Bounds::at_least(0))?;
+    txn.add(format!("a/spent/{buyer}"), 1)?;
+    txn.put(format!("m/order/{buyer}"), "paid");
+    Ok(())
+}
+
+/// The time of each sale while so many buyers buy three times.
+async fn time_of_sale(kv: &Kv, buyers: usize, reads: bool) -> Duration {
+    put(kv, STOCK, 3 * buyers as i64).await;
+    let began = Instant::now();
+    let buyer = async |buyer| {
+        for _ in 0..3 {
+            kv.transact(|txn| buy(txn, buyer, reads)).await.unwrap();
+        }
+    };
+    join_all((0..buyers).map(buyer)).await;
+    let took = began.elapsed();
+
+    let refused = kv.transact(|txn| buy(txn, 0, reads)).await.unwrap_err();
+    assert_eq!(refused.out_of_bounds(), Some(&Key::from(STOCK)), "{refused}");
+    assert_eq!(number_of(kv, STOCK).await, 0);
+    took / (3 * buyers as u32)
+}
+
+#[test]
+fn buyers_with_bounds_do_not_wait_for_each_other_and_those_who_read_take_turns() {
+    simulated(async |cluster| {
+        let (kv, _) = clients(cluster, &three_shards(cluster).await);
+        let (alone, crowd) = (time_of_sale(&kv, 1, false).await, time_of_sale(&kv, 50, false).await);
+        assert!(crowd * 10 < alone, "with bounds: {crowd:?} in a crowd, {alone:?} alone");
+        let (alone, crowd) = (time_of_sale(&kv, 1, true).await, time_of_sale(&kv, 100, true).await);
+        assert!(crowd < alone * 2, "with reads: {crowd:?} in a crowd, {alone:?} alone");
+    });
+}
+
+#[test]
+fn readers_of_the_hot_key_complete_during_a_rush() {
+    // The stock is alone, in the commit, and in another shard.
+    for first in [None, Some(STOCK), Some("a/first")] {
+        simulated(async |cluster| {
+            let clock = three_shards(cluster).await;
+            let ((buying, _), (reading, _)) = (clients(cluster, &clock), clients(cluster, &clock));
+            slow_down(cluster, 2);
+            let mut buyers: JoinSet<()> =
+                (0..12).map(|buyer| add_for_ever(buying.clone(), buyer, first)).collect();
+
+            for changed in [STOCK, "m/report"] {
+                sleep(Duration::from_millis(300)).await;
+                let copied = reading.transact(async |txn| {
+                    txn.put(changed, txn.get(STOCK).await?.unwrap_or_default());
+                    Ok(())
+                });
+                assert!(
+                    copied.await.is_ok(),
+                    "a transaction that reads the hot key starves: {first:?}, {changed}"
+                );
+            }
+            reading.count(KeyRange::ALL, ReadOptions::default()).await.unwrap();
+            assert!(buyers.try_join_next().is_none(), "a buyer has failed");
+        });
+    }
+}
+
+async fn add_for_ever(kv: Kv, buyer: usize, first: Option<&'static str>) {
+    let add = |txn: Transaction| async move {
+        if let Some(first) = first {
+            txn.add(first, 1)?;
+            txn.put(format!("m/order/{buyer}"), "paid");
+        }
+        Ok(txn.add(STOCK, 1)?)
+    };
+    loop {
+        kv.transact(add).await.unwrap();
+    }
+}
+
+#[test]
+fn a_buyer_who_could_always_pay_is_not_refused() {
+    simulated(async |cluster| {
+        let (kv, _) = clients(cluster, &three_shards(cluster).await);
+        put(&kv, "a/price", 10).await;
+        put(&kv, "z/balance", 10).await;
+
+        // The prepare of the balance fails before the commit can check the price.
+        let is_first_run = AtomicBool::new(true);
+        let paid = kv.transact(async |txn| {
+            let price = number::parse(&txn.get("a/price").await?.unwrap()).unwrap();
+            if is_first_run.swap(false, Ordering::Relaxed) {
+                put(&kv, "a/price", 4).await;
+                put(&kv, "z/balance", 5).await;
+            }
+            txn.add("a/sold", 1)?;
+            txn.add_within("z/balance", -price, Bounds::at_least(0))
+        });
+        assert!(paid.await.is_ok(), "the buyer is refused");
+        assert_eq!(number_of(&kv, "z/balance").await, 1);
+    });
+}
+
+#[test]
+fn a_bound_limits_each_sum_of_a_transaction() {
+    simulated(async |cluster| {
+        let (kv, _) = clients(cluster, &three_shards(cluster).await);
+        let fails = async |function: fn(&Transaction) -> Result<(), FunctionError>| {
+            put(&kv, STOCK, 1).await;
+            let ended: Result<_, TransactionError> = kv.transact(async |txn| function(&txn)).await;
+            ended.is_err_and(|error| error.out_of_bounds().is_some())
+        };
+        fn take(txn: &Transaction, amount: i64) -> Result<(), FunctionError> {
+            txn.add_within(STOCK, -amount, Bounds::at_least(0))
+        }
+
+        assert!(fails(|txn| take(txn, 1).and(take(txn, 1))).await, "earlier additions count");
+        assert!(fails(|txn| take(txn, 2).and(take(txn, -2))).await, "also if they cancel out");
+        assert!(!fails(|txn| take(txn, -2).and(take(txn, 3))).await);
+        assert!(fails(|txn| take(txn, 2).map(|()| txn.put(STOCK, "9"))).await, "a later put keeps the bound");
+        assert!(
+            !fails(|txn| {
+                txn.put(STOCK, "9");
+                take(txn, 9)
+            })
+            .await
+        );
+        assert!(
+            fails(|txn| {
+                txn.delete(STOCK);
+                take(txn, 1)
+            })
+            .await
+        );
+    });
+}
+
+#[test]
+fn a_bound_does_not_hide_a_new_key_from_a_scan() {
+    simulated(async |cluster| {
+        let (kv, _) = clients(cluster, &three_shards(cluster).await);
+        let is_first_run = AtomicBool::new(true);
+        let seen = kv.transact(async |txn| {
+            let seen = txn.scan(ScanOptions::of(KeyRange::of_prefix(b"z/"))).await?.len();
+            if is_first_run.swap(false, Ordering::Relaxed) {
+                put(&kv, STOCK, 1).await;
+            }
+            txn.add_within(STOCK, 1, Bounds::at_most(9)).map(|()| seen)
+        });
+        assert_eq!(seen.await.unwrap().returned, 1);
+    });
+}
+
+#[test]
+fn a_bound_sees_an_expired_counter_as_absent() {
+    simulated(async |cluster| {
+        let (kv, _) = clients(cluster, &three_shards(cluster).await);
+        let add = async |amount| {
+            let ttl = Ttl::from_seconds(1);
+            kv.add_within("z/credit".into(), amount, Bounds::at_least(0), ttl, WriteOptions::default())
+                .await
+                .unwrap()
+        };
+
+        // Each addition changes the version, so the key is never deleted.
+        add(1_000).await.unwrap();
+        let mut taken = 0;
+        while let Some(added) = add(-1).await {
+            assert!(added.number >= 0, "the counter has begun again below its bound");
+            taken += 1;
+            sleep(Duration::from_millis(50)).await;
+        }
+        assert!(taken <= 40, "{taken}");
+    });
+}
+
+#[test]
+fn a_bound_is_refused_until_all_nodes_support_it() {
+    simulated(async |cluster| {
+        let earlier = cluster.ids()[..2].iter().map(|&id| (id, BOUND_FEATURE_LEVEL - 1)).collect();
+        cluster.net.change(|links| links.earlier = earlier);
+        let (kv, _) = clients(cluster, &three_shards(cluster).await);
+        let add =
+            async || kv.add_within(STOCK.into(), 1, Bounds::at_most(1), None, WriteOptions::default()).await;
+
+        assert!(add().await.unwrap_err().to_string().contains("upgrade"));
+        cluster.net.change(|links| links.earlier.clear());
+        assert_eq!(add().await.unwrap().map(|added| added.number), Some(1));
+    });
+}
