@@ -4,7 +4,6 @@ package quorate
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"sync"
 	"testing"
@@ -192,16 +191,7 @@ func TestThirdRunDelaysWritesAndNeedsNoPermit(t *testing.T) {
 			tx.Scan(Prefix("range/"))
 			return tx.Put("c", nil)
 		}), nil)
-		equal(t, sent[batchGetRequest](s, 6), batchGetRequest{Keys: []string{"b", "a"}, DelayWrites: true})
+		equal(t, sent[batchGetRequest](s, 6), batchGetRequest{Keys: []string{"a", "b"}, DelayWrites: true})
 		equal(t, sent[batchGetRequest](s, 7).DelayWrites, false)
 	})
-}
-
-func TestOnlyTheLastLostKeysAreDelayed(t *testing.T) {
-	keys := withLatest(nil, "")
-	equal(t, keys, nil)
-	for i := range 40 {
-		keys = withLatest(withLatest(keys, "hot"), fmt.Sprint(i))
-	}
-	equal(t, fmt.Sprint(keys), "[25 26 27 28 29 30 31 32 33 34 35 36 37 38 hot 39]")
 }

@@ -25,9 +25,9 @@ const (
 	starvingRuns = 8
 	starvingLeft = 3 * time.Second
 
-	// After so many conflicts, each run delays the writes of the last keys on which the transaction has lost.
+	// After so many conflicts, each run delays the writes of all keys that the last one has read.
 	conflictsBeforeDelay = 2
-	lostKeysMax          = 16
+	delayedKeysMax       = 1000 // the most keys of one request
 )
 
 // Transact runs a function and applies its changes together, as if no other write happened in between. It takes
@@ -70,7 +70,7 @@ type transaction struct {
 
 	wasGivenTurn bool // for the next run; the turn may have ended since
 	conflicts    int
-	lostKeys     []string // the latest last
+	lostKeys     []string // what the run of the last conflict has read
 }
 
 // run calls the function and commits. If the function must run again, it waits until it may.
@@ -136,7 +136,8 @@ func (t *transaction) maybeCommit(tx *Tx, took time.Duration) (ahead *condition,
 // waitAfter takes a conflict, and waits for a turn or takes a pause.
 func (t *transaction) waitAfter(lost *Error, tx *Tx, took time.Duration) (runsAgain bool, err error) {
 	t.conflicts++
-	t.lostKeys = withLatest(t.lostKeys, lost.Key)
+	read := tx.read.namedKeys()
+	t.lostKeys = read[:min(len(read), delayedKeysMax)]
 	if subject, needsLine := t.subjectAfter(lost, tx); !needsLine {
 		t.wasGivenTurn = false
 		t.client.sender.lines.leave(t.place)
@@ -195,15 +196,6 @@ func (t *transaction) awaitTurn(turn <-chan struct{}, took time.Duration, lost e
 // than the next one, since it need not have committed.
 func waitMax(took, left time.Duration) time.Duration {
 	return left - min(max(2*took, min(attemptMin, left/2)), requestTimeMin)
-}
-
-// withLatest moves or adds a key to the end of the lost keys. A conflict on a range has none.
-func withLatest(keys []string, key string) []string {
-	if key == "" {
-		return keys
-	}
-	keys = append(slices.DeleteFunc(keys, func(other string) bool { return other == key }), key)
-	return keys[max(len(keys)-lostKeysMax, 0):]
 }
 
 // pauseAfter returns the pause after a conflict.

@@ -48,12 +48,11 @@ impl Buyers {
     pub(super) async fn put(&self, key: Key, number: i64) -> Result<(), Failed> {
         let value = number.to_string().into();
         match self {
-            Buyers::Quorate(kv, _) => drop(kv.put(key, value, WriteOptions::default()).await?),
+            Buyers::Quorate(kv, _) => Ok(kv.put(key, value, WriteOptions::default()).await.map(drop)?),
             Buyers::Etcd(etcd) => {
-                drop(etcd.clone().call::<PutResponse>(PUT, &PutRequest { key, value }).await?)
+                etcd.clone().call::<PutResponse>(PUT, &PutRequest { key, value }).await.map(drop)
             }
         }
-        Ok(())
     }
 
     pub(super) async fn buy(&self, buyer: usize) -> Result<(), Failed> {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use quorate_api::error::{Error, Result};
+use quorate_api::wire::convert::KEYS_MAX;
 use quorate_base::env::sync::Locked;
 use quorate_base::types::{Key, Ttl};
 
@@ -28,10 +29,8 @@ const HURRY_SCALE: Duration = Duration::from_secs(40);
 const STARVING_RUNS: u32 = 8;
 const STARVING_LEFT: Duration = Duration::from_secs(3);
 const PAUSE_STARVING: Duration = Duration::from_millis(1);
-/// After so many conflicts, a transaction asks the nodes to delay other writes of the keys on which it has lost.
+/// After so many conflicts, a transaction asks the nodes to delay other writes of the keys that it has read.
 const CONFLICTS_BEFORE_DELAY: u32 = 2;
-/// Nodes delay no more keys for one request.
-const DELAYED_KEYS_MAX: usize = 16;
 
 impl Kv {
     /// Runs a function that reads and changes keys. Either all of its changes are applied, at one moment at which
@@ -81,11 +80,13 @@ impl Kv {
             };
 
             let has_scanned = !run.read.ranges().is_empty();
+            let read_keys = run.read.keys().take(KEYS_MAX).cloned().collect();
             let outcome = run.end(returned, &kv, runs.until).await;
             drop(commit);
             match outcome {
                 Ok(RunOutcome::Committed(committed)) => return Ok(committed),
                 Ok(RunOutcome::Conflict(conflict)) => {
+                    runs.read_keys = read_keys;
                     runs.wait_after(conflict, &contested, began.elapsed(), has_scanned).await?;
                 }
                 Err(error) => return Err(runs.cause_of(error, began)),
@@ -117,8 +118,8 @@ struct Runs<'a> {
     until: Instant,
     ticket: Ticket,
     conflicts: u32,
-    /// The keys of the last conflicts.
-    lost_keys: Vec<Key>,
+    /// What the last run has read. A conflict names only one key, but all may be hot.
+    read_keys: Vec<Key>,
     /// Why the transaction has not committed so far.
     obstacle: Option<Error>,
 }
@@ -127,7 +128,7 @@ impl Runs<'_> {
     fn new(kv: &Kv) -> Runs<'_> {
         let until = Instant::now() + kv.sender().deadline();
         let ticket = Ticket::new(Arc::clone(kv.lines()), kv.keyspace().cloned());
-        Runs { kv, until, ticket, conflicts: 0, lost_keys: Vec::new(), obstacle: None }
+        Runs { kv, until, ticket, conflicts: 0, read_keys: Vec::new(), obstacle: None }
     }
 
     fn time_left(&self) -> Duration {
@@ -136,14 +137,14 @@ impl Runs<'_> {
 
     /// Returns the client for the next run. Writes without a read never conflict, so they could beat every run.
     async fn prepare_run(&self) -> Kv {
-        if self.conflicts < CONFLICTS_BEFORE_DELAY || self.lost_keys.is_empty() {
+        if self.conflicts < CONFLICTS_BEFORE_DELAY || self.read_keys.is_empty() {
             return self.kv.clone();
         }
 
         // The delayed writes may be those of this client, and have all its permits.
         let kv = self.kv.with_own_permits();
         // The run is correct without the delay.
-        let _ = kv.delay_writes(self.lost_keys.clone(), Some(self.time_left())).await;
+        let _ = kv.delay_writes(self.read_keys.clone(), Some(self.time_left())).await;
         kv
     }
 
@@ -156,12 +157,6 @@ impl Runs<'_> {
         has_scanned: bool,
     ) -> Result<()> {
         self.conflicts += 1;
-        if let Conflict::Key { key, .. } = &conflict {
-            self.lost_keys.retain(|lost| lost != key);
-            self.lost_keys.insert(0, key.clone());
-            self.lost_keys.truncate(DELAYED_KEYS_MAX);
-        }
-
         let reason =
             format!("other writes have changed it in each of {} runs; nothing was changed", self.conflicts);
         let obstacle = Error::unavailable(&conflict, reason);

@@ -8,6 +8,7 @@
 //! A batch read sends requests to all its shards, until none of its keys has changed meanwhile. A scan is answered by one
 //! shard, and the caller continues with the rest of the range.
 
+use std::collections::BTreeMap;
 use std::future::{pending, ready};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -30,7 +31,7 @@ use quorate_base::types::node::DiskSpace;
 use quorate_base::types::report::BOUND_FEATURE_LEVEL;
 use quorate_base::types::request::{ReadKind, Write, WriteAnswer};
 use quorate_base::types::rights::KeyAccess;
-use quorate_base::types::{Key, KeyRange, RequestId, Timestamp, number};
+use quorate_base::types::{Key, KeyRange, RequestId, ShardId, Timestamp, number};
 use quorate_client::batch_read::BatchRead;
 use quorate_cluster::node::replicas::key_waits::HOLD_MAX;
 use quorate_cluster::node::replicas::replica::Replica;
@@ -50,8 +51,6 @@ use crate::request::repeat::{Repeatable, repeat};
 
 /// Attempts of a batch read before it delays writes of its keys.
 const ATTEMPTS_WITHOUT_HOLD: usize = 2;
-/// Most keys whose writes one read delays for a transaction. Each costs a request and a log entry.
-const DELAYED_KEYS_MAX: usize = 16;
 
 /// Answers a request for stored keys if the caller has the right.
 pub(crate) fn serve_keys<'a>(
@@ -152,7 +151,11 @@ async fn serve_batch(host: &Host, get: BatchGet, context: Context<'_>) -> Result
 async fn delay_writes(host: &Host, keys: &[Key], context: Context<'_>) {
     // A caller who may only read must not slow down writers.
     let writable = keys.iter().filter(|key| context.subject.rights.has_key(KeyAccess::Write, key));
-    let parts: Vec<Vec<Key>> = writable.take(DELAYED_KEYS_MAX).map(|key| vec![key.clone()]).collect();
+    let mut parts: BTreeMap<Option<ShardId>, Vec<Key>> = BTreeMap::new();
+    for key in writable {
+        parts.entry(host.locate_shard(key).map(|shard| shard.id)).or_default().push(key.clone());
+    }
+    let parts: Vec<Vec<Key>> = parts.into_values().collect();
 
     let read = RequestId::new(host.clock.wall_ms(), Randomness.bytes());
     hold_all(host, (read, &parts), HoldAction::DelayWrites, context).await;

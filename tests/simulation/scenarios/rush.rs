@@ -1,6 +1,6 @@
 //! Many buyers of one product, with balances, orders and the stock in three shards, in simulated time.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -93,6 +93,32 @@ fn readers_of_the_hot_key_complete_during_a_rush() {
             assert!(buyers.try_join_next().is_none(), "a buyer has failed");
         });
     }
+}
+
+#[test]
+fn a_transaction_that_scans_many_hot_keys_needs_few_runs() {
+    simulated(async |cluster| {
+        let (kv, _) = clients(cluster, &three_shards(cluster).await);
+        let add = |kv: Kv, number: usize| async move {
+            loop {
+                kv.add(format!("a/{number}").into(), 1, WriteOptions::default()).await.unwrap();
+            }
+        };
+        let _adding: JoinSet<()> = (0..12).map(|number| add(kv.clone(), number)).collect();
+        sleep(Duration::from_millis(300)).await;
+
+        let runs = AtomicU32::new(0);
+        let counted = kv.transact(async |txn| {
+            runs.fetch_add(1, Ordering::Relaxed);
+            txn.put(
+                "m/report",
+                txn.scan(ScanOptions::of(KeyRange::of_prefix(b"a/"))).await?.len().to_string(),
+            );
+            Ok(())
+        });
+        counted.await.unwrap();
+        assert!(runs.into_inner() <= 4, "each run delays only a few keys");
+    });
 }
 
 async fn add_for_ever(kv: Kv, buyer: usize, first: Option<&'static str>) {

@@ -183,19 +183,17 @@ def test_child_process_has_no_lines(script):
     assert Rival(script).state == "waits"
 
 
-def test_runs_after_the_second_conflict_delay_writes_of_the_last_lost_keys():
+def test_runs_after_the_second_conflict_delay_writes_of_all_keys_that_were_read():
     keys = [b"%02d" % number for number in range(17)]
     losses = [answer for index in [*range(17), 5] for answer in (batch(*[1] * 17), condition_failed(index))]
     script = Script(*losses, batch(*[1] * 17), done())
     script.delay_answer = refusal("permission_denied")
     run(script, lambda txn, read: (read(*keys), txn.put("z", "v", None)))
-    assert len(script.delays) == 17
-    assert script.delays[0].keys == keys[:2]
-    assert sorted(script.delays[-1].keys) == keys[1:]
+    assert [list(delay.keys) for delay in script.delays] == [keys] * 17
 
 
-def test_conflicts_without_a_key_delay_no_writes():
-    script = Script(*[scans.page("b"), condition_failed(1)] * 3, scans.page("b"), done())
+def test_scans_without_a_key_delay_no_writes():
+    script = Script(*[scans.page(), condition_failed(0)] * 3, scans.page(), done())
     scans.run_and_write(script, lambda txn: txn.scan("a", "f"))
     assert script.delays == []
 

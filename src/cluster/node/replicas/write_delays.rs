@@ -55,10 +55,10 @@ impl WriteDelays {
         Delay { delays: self.clone(), number }
     }
 
-    fn end(&self, has_ended: impl Fn(&Key, u64) -> bool) {
+    fn end(&self, remove: impl FnOnce(&mut BTreeMap<Key, u64>)) {
         self.0.send_if_modified(|table| {
             let before = table.keys.len();
-            table.keys.retain(|key, number| !has_ended(key, *number));
+            remove(&mut table.keys);
             table.keys.len() < before
         });
     }
@@ -66,14 +66,21 @@ impl WriteDelays {
 
 impl Drop for Delay {
     fn drop(&mut self) {
-        self.delays.end(|_, number| number == self.number);
+        self.delays.end(|keys| keys.retain(|_, number| *number != self.number));
     }
 }
 
 impl Replica {
     /// Delays the writes that change these keys without requiring their version or value. Returns when those in progress have
     /// ended, or take too long. Cancel-safe.
-    pub async fn delay_writes(&self, request: RequestId, keys: Vec<Key>) {
+    pub async fn delay_writes(&self, request: RequestId, mut keys: Vec<Key>) {
+        // The shard may have been split since the caller has divided the keys.
+        let range = self.reader().descriptor().range;
+        keys.retain(|key| range.contains(key));
+        if keys.is_empty() {
+            return;
+        }
+
         let delay = self.write_delays().begin(&keys);
         // After a failure, the transaction may need another run.
         let _ = timeout(DRAIN_MAX, self.drain(request, &keys)).await;
@@ -110,6 +117,10 @@ impl Replica {
 
     /// Ends the delays of the keys whose version or value a write has required. Call it when that is checked.
     pub fn end_delays(&self, claim: &Claim) {
-        self.write_delays().end(|key, _| claim.exact_keys().any(|own| own == key));
+        self.write_delays().end(|keys| {
+            for key in claim.exact_keys() {
+                keys.remove(key);
+            }
+        });
     }
 }

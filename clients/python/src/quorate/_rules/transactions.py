@@ -51,8 +51,8 @@ PAUSE_STARVING = 0.001
 REQUEST_TIME_MIN = 1.0
 # After so many conflicts, a run delays the writes that change its keys without a read. They never lose.
 CONFLICTS_BEFORE_DELAY = 2
-# Full: the key of the earliest conflict is forgotten.
-LOST_KEYS_MAX = 16
+# The most keys of one request.
+DELAYED_KEYS_MAX = 1_000
 
 
 @dataclass(frozen=True)
@@ -74,8 +74,6 @@ class _Outdated:
     description: str
     subject: Subject | None = None
     """Names the line to join."""
-    key: bytes | None = None
-    """The changed key, if it is known."""
 
 
 @dataclass(frozen=True)
@@ -105,6 +103,9 @@ class Run:
     @property
     def has_scanned(self) -> bool:
         return bool(self._read.ranges)
+
+    def read_keys(self) -> list[bytes]:
+        return self._read.named_keys()
 
     def contested(self) -> list[Subject]:
         """The keys and ranges that the function has read and changed."""
@@ -289,11 +290,10 @@ class _Losses:
         self.count = 0
         self._keys: list[bytes] = []
 
-    def note(self, outdated: _Outdated) -> None:
+    def note(self, run: Run) -> None:
+        """A conflict names only one key, but all that the run has read may be hot."""
         self.count += 1
-        if outdated.key is not None:
-            others = [key for key in self._keys if key != outdated.key]
-            self._keys = [*others, outdated.key][-LOST_KEYS_MAX:]
+        self._keys = run.read_keys()[:DELAYED_KEYS_MAX]
 
     def keys_to_delay(self) -> list[bytes]:
         return self._keys if self.count >= CONFLICTS_BEFORE_DELAY else []
@@ -329,7 +329,7 @@ class _Runs:
                     case Subject() as subject:
                         yield from self._wait_in_line(str(subject), deadline)
                     case _Outdated() as outdated:
-                        losses.note(outdated)
+                        losses.note(run)
                         yield from self._give_way(outdated, losses.count, self._now() - began, run, deadline)
         finally:
             self._lines.leave(self._ticket)
@@ -469,7 +469,7 @@ def _outdated_by(failed: ops.Condition, read: ReadSet) -> _Outdated:
 
 
 def _outdated_key(key: bytes, read: ReadSet) -> _Outdated:
-    return _Outdated(f"key {key!r}", read.subject_of(key), key)
+    return _Outdated(f"key {key!r}", read.subject_of(key))
 
 
 def _operation(key: bytes, change: _Replace | _Add) -> ops.Operation:
