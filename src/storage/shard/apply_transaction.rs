@@ -32,7 +32,7 @@ use crate::mvcc::Author;
 use crate::mvcc::intent::{Change, CommitRecord, Intent, RecordAddress};
 use crate::mvcc::write::Current;
 use crate::shard::apply::Applier;
-use crate::shard::apply_write::{ChangesElsewhere, clock_ahead, last_operation_per_key};
+use crate::shard::apply_write::{ChangesElsewhere, KnownVersions, clock_ahead, last_operation_per_key};
 use crate::shard::recent::NewVersion;
 use crate::shard::undecided::KeyIntent;
 
@@ -88,7 +88,9 @@ impl Applier<'_> {
             return Ok(StepOutcome::Blocked);
         }
         let conditions = part.conditions.iter().map(|(number, condition)| (*number, condition));
-        if let Some(failed) = self.failed_condition(conditions, &part.operations, timestamp, None)? {
+        if let Some(failed) =
+            self.failed_condition(conditions, &part.operations, timestamp, &mut KnownVersions::new())?
+        {
             return Ok(StepOutcome::Refused(failed.into()));
         }
 
@@ -214,13 +216,13 @@ impl Applier<'_> {
             return Ok(StepOutcome::Blocked);
         }
         let conditions = part.conditions.iter().map(|(number, condition)| (*number, condition));
-        let known = Some((first_key, &first));
-        if let Some(failed) = self.failed_condition(conditions, &part.operations, timestamp, known)? {
+        let mut known = KnownVersions::from([(first_key, first)]);
+        if let Some(failed) = self.failed_condition(conditions, &part.operations, timestamp, &mut known)? {
             return self.store_outcome(*request, first_key, timestamp, failed.into()).map(not_committed);
         }
 
         let elsewhere = ChangesElsewhere { deleted, has_versions: !changed.is_empty() };
-        let outcome = self.apply_operations(*request, timestamp, &part.operations, first, elsewhere)?;
+        let outcome = self.apply_operations(*request, timestamp, &part.operations, known, elsewhere)?;
         if let WriteOutcome::NoSum { .. } = outcome {
             return Ok(not_committed(outcome));
         }

@@ -12,6 +12,7 @@
 //! an older request is rejected as `TooLateToKnow`.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use quorate_base::codec::layout::{Family, KeyParts, Slot};
 use quorate_base::codec::{layout, value};
@@ -96,14 +97,13 @@ impl Applier<'_> {
             return Ok(WriteOutcome::Blocked);
         }
 
+        let mut known = KnownVersions::from([(first_key, first)]);
         let numbered = (0..).zip(conditions);
-        if let Some(failed) =
-            self.failed_condition(numbered, operations, timestamp, Some((first_key, &first)))?
-        {
+        if let Some(failed) = self.failed_condition(numbered, operations, timestamp, &mut known)? {
             return self.store_outcome(id, first_key, timestamp, failed.into());
         }
 
-        self.apply_operations(id, timestamp, operations, first, ChangesElsewhere::default())
+        self.apply_operations(id, timestamp, operations, known, ChangesElsewhere::default())
     }
 
     /// Answers a write that has no operations.
@@ -123,7 +123,8 @@ impl Applier<'_> {
             return Ok(WriteOutcome::Blocked);
         }
 
-        let failed = self.failed_condition((0..).zip(conditions), &[], timestamp, None)?;
+        let failed =
+            self.failed_condition((0..).zip(conditions), &[], timestamp, &mut KnownVersions::new())?;
         Ok(failed.map_or(done(Timestamp::ZERO, 0), WriteOutcome::from))
     }
 
@@ -131,26 +132,24 @@ impl Applier<'_> {
         keys.find(|key| self.row.slot_of(key).is_none()).cloned()
     }
 
-    /// Applies the operations of a write whose conditions hold. `operations` must not be empty, and `first` is
-    /// the current version of its first key.
+    /// Applies the operations of a write whose conditions hold. `operations` must not be empty.
     pub(super) fn apply_operations<'k>(
         &mut self,
         id: RequestId,
         timestamp: Timestamp,
         operations: &'k [Mutation],
-        first: Current<'k>,
+        known: KnownVersions<'k>,
         elsewhere: ChangesElsewhere,
     ) -> Result<WriteOutcome, MachineError> {
         let author = Author { timestamp, command: timestamp, request: id };
         let first_key = operations[0].key();
-        let changes =
-            match self.plan_changes(last_operation_per_key(operations), first_key, first, timestamp)? {
-                Ok(changes) => changes,
-                Err((key, reason)) => {
-                    let refused = WriteOutcome::NoSum { key: key.clone(), reason };
-                    return self.store_outcome(id, first_key, timestamp, refused);
-                }
-            };
+        let changes = match self.plan_changes(last_operation_per_key(operations), known, timestamp)? {
+            Ok(changes) => changes,
+            Err((key, reason)) => {
+                let refused = WriteOutcome::NoSum { key: key.clone(), reason };
+                return self.store_outcome(id, first_key, timestamp, refused);
+            }
+        };
 
         let mut deleted = elsewhere.deleted;
         let mut has_versions = elsewhere.has_versions;
@@ -193,21 +192,19 @@ impl Applier<'_> {
     }
 
     /// Reads the current version of every key and computes the next one before the first change, so that an error
-    /// does not leave half a write. `first` is the version at `first_key`, which is known already.
+    /// does not leave half a write.
     /// The inner error names a key whose addition is refused.
     fn plan_changes<'k>(
         &self,
         operations: Vec<&'k Mutation>,
-        first_key: &Key,
-        first: Current<'k>,
+        mut known: KnownVersions<'k>,
         timestamp: Timestamp,
     ) -> Result<Result<Vec<KeyChange<'k>>, (&'k Key, NoSum)>, MachineError> {
-        let mut first = Some(first);
         let mut changes = Vec::with_capacity(operations.len());
         for operation in operations {
             let key = operation.key();
-            let current = match first.take_if(|_| key == first_key) {
-                Some(first) => first,
+            let current = match known.remove(key) {
+                Some(current) => current,
                 None => self.current(key)?,
             };
 
@@ -428,20 +425,20 @@ impl Applier<'_> {
         Ok(outcome)
     }
 
-    /// The first condition that does not hold for a write with these operations at `now`. `first` is the version of one
-    /// key, which is known already.
+    /// The first condition that does not hold for a write with these operations at `now`. Adds the versions that it
+    /// reads to `known`.
     pub(super) fn failed_condition<'c>(
         &self,
         conditions: impl Iterator<Item = (u32, &'c KeyCondition)>,
         operations: &[Mutation],
         now: Timestamp,
-        first: Option<(&Key, &Current<'_>)>,
+        known: &mut KnownVersions<'c>,
     ) -> Result<Option<FailedCondition>, MachineError> {
         for (condition_number, condition) in conditions {
             let key = condition.key();
-            let current = match first {
-                Some((first_key, current)) if first_key == key => current,
-                _ => &self.current(key)?,
+            let current = match known.entry(key) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => entry.insert(self.current(key)?),
             };
 
             // A bound must see the number to which the write adds.
@@ -481,6 +478,9 @@ impl Applier<'_> {
         })
     }
 }
+
+/// The current versions that a write has read, so that it reads no key twice.
+pub(super) type KnownVersions<'k> = BTreeMap<&'k Key, Current<'k>>;
 
 /// A key, its current version and size, and its next value.
 struct KeyChange<'k> {
