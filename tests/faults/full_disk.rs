@@ -9,6 +9,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod recovery;
+mod sorted_runs;
 
 use crate::support;
 

@@ -470,7 +470,12 @@ impl Machine {
         Machine {
             id,
             disk: CrashDisk::new(),
-            engine: Arc::new(MemoryEngine::new()),
+            // As a cluster with both engines.
+            engine: Arc::new(if id.0.is_multiple_of(2) {
+                MemoryEngine::with_tables()
+            } else {
+                MemoryEngine::new()
+            }),
             clock,
             planned_crash: None,
             node: None,

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use quorate::engine::{Batch, Engine, EngineError, MemoryEngine};
+use quorate::engine::{Batch, Engine, EngineError, KeySpan, MemoryEngine, Pair, RunSizes, TableDrop, Tables};
 use quorate::env::files::{File, Files};
 use quorate::env::rng::Randomness;
 use quorate::testkit::disk::CrashDisk;
@@ -111,6 +111,10 @@ impl Engine for SteppedEngine {
         flushed.ok_or_else(ended_error)?
     }
 
+    fn tables(&self) -> Option<&dyn Tables> {
+        self.engine.tables().map(|_| self as &dyn Tables)
+    }
+
     /// The disks with the longest flushes also read slowly.
     fn slow_read_time(&self) -> Option<Duration> {
         (self.flush_ms > 100).then_some(Duration::from_millis(1))
@@ -118,6 +122,25 @@ impl Engine for SteppedEngine {
 
     fn busy(&self) -> Duration {
         Duration::from_millis(Randomness.below(self.flush_ms + 1))
+    }
+}
+
+impl Tables for SteppedEngine {
+    fn run_sizes(&self) -> RunSizes {
+        self.engine.run_sizes()
+    }
+
+    fn write_run(&self, pairs: Vec<Pair>) -> Result<(), EngineError> {
+        self.steps.run_step(|| self.engine.write_run(pairs)).ok_or_else(ended_error)?
+    }
+
+    fn has_table_in(&self, spans: &[KeySpan]) -> bool {
+        self.engine.has_table_in(spans)
+    }
+
+    /// The drop of a node that has ended never ends.
+    fn begin_drop(&self, spans: Vec<KeySpan>) -> TableDrop {
+        self.steps.run_step(|| self.engine.begin_drop(spans)).unwrap_or_default()
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_base::env::read_delay::ReadDelay;
 
-use crate::engine::{Batch, Engine, EngineError, Pair};
+use crate::engine::{Batch, Engine, EngineError, Pair, Tables};
 
 /// Delays each call by the reads of files that it has made.
 pub(super) struct DelayedEngine {
@@ -49,6 +49,10 @@ impl Engine for DelayedEngine {
 
     fn flush(&self) -> Result<(), EngineError> {
         self.engine.flush()
+    }
+
+    fn tables(&self) -> Option<&dyn Tables> {
+        self.engine.tables()
     }
 
     fn set_aside(&self, bytes: u64) -> u64 {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use crate::engine::{Batch, Engine, EngineError, Pair};
+use crate::engine::{Batch, Engine, EngineError, KeySpan, Pair, RunSizes, TableDrop, Tables};
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -12,6 +12,7 @@ type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 #[derive(Debug, Default)]
 pub struct MemoryEngine {
     content: RwLock<Content>,
+    has_tables: bool,
 }
 
 #[derive(Debug, Default)]
@@ -25,6 +26,11 @@ impl MemoryEngine {
     /// An empty engine.
     pub fn new() -> MemoryEngine {
         MemoryEngine::default()
+    }
+
+    /// An empty engine that imitates tables: the flushed pairs of a span are one, except the first and the last.
+    pub fn with_tables() -> MemoryEngine {
+        MemoryEngine { has_tables: true, ..MemoryEngine::default() }
     }
 
     /// The number of batches written since the last flush.
@@ -90,6 +96,49 @@ impl Engine for MemoryEngine {
         }
         Ok(())
     }
+
+    fn tables(&self) -> Option<&dyn Tables> {
+        self.has_tables.then_some(self)
+    }
+}
+
+impl Tables for MemoryEngine {
+    fn run_sizes(&self) -> RunSizes {
+        RunSizes { least: 256, most: 2_048, together: 4_096 }
+    }
+
+    fn write_run(&self, pairs: Vec<Pair>) -> Result<(), EngineError> {
+        let mut content = self.write_lock();
+        content.durable.extend(pairs.clone());
+        content.current.extend(pairs);
+        Ok(())
+    }
+
+    fn has_table_in(&self, spans: &[KeySpan]) -> bool {
+        spans.iter().any(|span| !keys_of_table(&self.read().durable, span).is_empty())
+    }
+
+    fn begin_drop(&self, spans: Vec<KeySpan>) -> TableDrop {
+        for span in &spans {
+            let mut content = self.write_lock();
+            for key in keys_of_table(&content.durable, span) {
+                content.durable.remove(&key);
+            }
+        }
+        // This applies the unflushed batches to what is left.
+        self.crash(usize::MAX);
+
+        let request = TableDrop::default();
+        request.end();
+        request
+    }
+}
+
+fn keys_of_table(durable: &Map, (start, end): &KeySpan) -> Vec<Vec<u8>> {
+    let pairs = durable.range(start.clone()..).take_while(|(key, _)| *key < end);
+    let mut keys: Vec<Vec<u8>> = pairs.skip(1).map(|(key, _)| key.clone()).collect();
+    keys.pop();
+    keys
 }
 
 /// Locks the content for each pair only, so that the scan observes concurrent changes like a scan on disk

@@ -27,6 +27,7 @@ pub use overlay::Overlay;
 pub use sled::SledEngine;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_base::codec::layout::Slot;
@@ -41,7 +42,7 @@ pub enum EngineError {
     #[error("engine: {0}")]
     Failed(String),
     /// A flush found no disk space. The engine keeps all changes in memory and continues to work. Nothing was
-    /// lost, and a later flush can succeed. Only [`Engine::flush`] returns this error.
+    /// lost, and a later flush can succeed. Only [`Engine::flush`] and [`Tables::write_run`] return this error.
     #[error("flush the engine: No space left on device")]
     NoSpace,
 }
@@ -135,6 +136,60 @@ pub enum Backlog {
     Much,
 }
 
+/// The keys of the engine from a start up to an end, which is not included.
+pub type KeySpan = (Vec<u8>, Vec<u8>);
+
+/// The sizes of sorted runs, in bytes of memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RunSizes {
+    /// Fewer pairs are not worth a table.
+    pub least: usize,
+    /// A run is written at this size.
+    pub most: usize,
+    /// What all runs of a node may take while they are gathered.
+    pub together: usize,
+}
+
+/// A request to drop tables. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub struct TableDrop(Arc<AtomicBool>);
+
+impl TableDrop {
+    /// Whether the engine has dropped the tables, or has given up. It drops no more for this request.
+    pub fn has_ended(&self) -> bool {
+        self.0.load(Ordering::Acquire)
+    }
+
+    pub fn end(&self) {
+        self.0.store(true, Ordering::Release);
+    }
+}
+
+/// An engine that keeps its pairs in *tables*: sorted files, which it can add and drop without work for each pair. Both
+/// bypass the order of batches. Every call may block on the disk.
+pub trait Tables {
+    fn run_sizes(&self) -> RunSizes;
+
+    /// Stores pairs with ascending keys that the engine has never had. They are durable on return, even if earlier batches
+    /// are not. [`Engine::changed_keys`] does not know them.
+    ///
+    /// # Errors
+    /// After [`EngineError::NoSpace`], none of them is stored, and the engine continues to work.
+    fn write_run(&self, pairs: Vec<Pair>) -> Result<(), EngineError>;
+
+    /// Whether a table has only keys of one of these spans.
+    fn has_table_in(&self, spans: &[KeySpan]) -> bool;
+
+    /// Begins to drop such tables. That is durable at once, even if earlier batches are not. Any pair in the spans can vanish,
+    /// stay, or get an earlier value again. So remove the rest after the drop has ended.
+    fn begin_drop(&self, spans: Vec<KeySpan>) -> TableDrop;
+
+    /// Makes sure that no pair that is absent now returns with a crash because its table was dropped.
+    fn confirm_drop(&self) -> Result<(), EngineError> {
+        Ok(())
+    }
+}
+
 /// An ordered map of bytes. Every call may block on the disk.
 pub trait Engine: Send + Sync + 'static {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError>;
@@ -175,6 +230,11 @@ pub trait Engine: Send + Sync + 'static {
 
     /// The first changed keys of a range, among those that were written since the engine was opened. `None`: they are not known.
     fn changed_keys(&self, _range: &ChangedRange) -> Option<ChangedKeys> {
+        None
+    }
+
+    /// Its tables, if it has any.
+    fn tables(&self) -> Option<&dyn Tables> {
         None
     }
 

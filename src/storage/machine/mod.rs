@@ -8,6 +8,8 @@ pub mod membership;
 
 use std::any::Any;
 use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
 
@@ -110,8 +112,21 @@ pub trait SnapshotSource: Send + 'static {
     /// The position of the snapshot.
     fn applied(&self) -> Applied;
 
+    /// How much of the snapshot was read. The total is 0 if it is not known.
+    fn share(&self) -> SnapshotShare {
+        SnapshotShare::default()
+    }
+
     /// The next chunk, of at most [`SNAPSHOT_CHUNK_BYTES_MAX`] bytes; `None` after the last one.
     fn next(&mut self) -> Result<Option<Bytes>, MachineError>;
+}
+
+/// The bytes of keys and values in a snapshot, without their older versions.
+#[derive(Debug, Clone, Default)]
+pub struct SnapshotShare {
+    /// Rises while the chunks are read.
+    pub read_bytes: Arc<AtomicU64>,
+    pub total_bytes: u64,
 }
 
 /// Longest chunk of a snapshot. Small chunks do not delay other calls on the connection, or other writes to

@@ -86,7 +86,7 @@ impl ShardReader {
 
         let has_few_keys =
             || self.engine().scan(&start, &end, false).nth(limits.versions / FEW_KEYS_PART).is_none();
-        if wanted.after < self.slots().last_before_start() || has_few_keys() {
+        if wanted.after < self.slots().listed_after(slot) || has_few_keys() {
             return None;
         }
         self.engine().changed_keys(&ChangedRange {

@@ -9,8 +9,9 @@ use std::collections::VecDeque;
 
 use quorate_base::codec::layout;
 use quorate_base::codec::layout::Family;
+use quorate_base::injected::is_injected;
 
-use crate::engine::{Batch, Engine};
+use crate::engine::{Batch, Engine, KeySpan};
 use crate::machine::MachineError;
 use crate::shard::row::SlotRange;
 
@@ -80,4 +81,14 @@ impl Clearing {
         }
         Ok(batch)
     }
+}
+
+/// The engine keys of a slot range, one span for each family. The keys between them belong to the other half of a split.
+pub(super) fn spans_of(slot_range: &SlotRange) -> Vec<KeySpan> {
+    let spans = Family::CLEARED.map(|family| layout::family(slot_range.slot, family, &slot_range.range));
+    if is_injected("drop-in-one-span") {
+        let [(start, _), .., (_, end)] = spans;
+        return vec![(start, end)];
+    }
+    spans.into()
 }

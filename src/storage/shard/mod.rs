@@ -40,6 +40,7 @@ pub mod recent;
 pub mod interests;
 mod clearing;
 pub mod slots;
+mod runs;
 pub mod needed;
 pub mod split;
 pub mod merge;

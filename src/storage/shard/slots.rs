@@ -6,6 +6,13 @@
 //! The *clear list* in the engine contains slots that are being filled and slot ranges that are no longer
 //! used. Keys left behind by a crash or an aborted snapshot are therefore removed later. Slot ranges in use
 //! are skipped. A *pin* delays collection and clearing for a slow reader.
+//!
+//! If the engine has tables, clearing first drops those that lie inside of the slot range. The rules, each with its reason:
+//!
+//! - **The engine is flushed before the drop.** The slot range may be listed only in memory, and a crash would bring back a row
+//!   without its keys.
+//! - **Clearing begins after the drop.** Otherwise a dropped removal would revive a value that clearing has passed.
+//! - **The drop is confirmed before the slot range leaves the list.** Otherwise a crash could bring dropped records back.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,13 +20,14 @@ use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
 
 use quorate_base::codec::layout::Slot;
 use quorate_base::codec::{layout, ordered, value};
+use quorate_base::injected::is_injected;
 use quorate_base::types::{KeyRange, ReplicaId, Timestamp};
 
-use crate::engine::{Batch, Engine};
+use crate::engine::{Batch, Engine, EngineError, TableDrop};
 use crate::machine::MachineError;
 use crate::mvcc::Floors;
 use crate::shard::change_limits::{ChangeLimits, ChangeMemory};
-use crate::shard::clearing::Clearing;
+use crate::shard::clearing::{Clearing, spans_of};
 use crate::shard::gaps::Gaps;
 use crate::shard::row::{Row, SlotRange};
 
@@ -29,10 +37,17 @@ const CLEAR_FORMAT: u8 = 1;
 pub struct Slots {
     engine: Arc<dyn Engine>,
     state: Mutex<SlotsState>,
-    /// The slot range that is being cleared.
-    clearing: Mutex<Option<Clearing>>,
+    clearing: Mutex<ClearingState>,
     change_memory: Arc<ChangeMemory>,
     last_before_start: Timestamp,
+}
+
+#[derive(Default)]
+struct ClearingState {
+    /// The slot range that is being cleared.
+    current: Option<Clearing>,
+    /// The slot ranges on the clear list whose tables are being dropped, or were.
+    drops: Vec<(SlotRange, TableDrop)>,
 }
 
 #[derive(Default)]
@@ -46,6 +61,10 @@ struct SlotsState {
     ended: BTreeMap<ReplicaId, Arc<AtomicBool>>,
     /// The gaps of new and of frozen replicas, with the last timestamp of the state that has them.
     gaps: BTreeMap<ReplicaId, (Timestamp, Gaps)>,
+    /// The slots that have got sorted runs since the start, with the last timestamp of their snapshot.
+    unlisted: BTreeMap<Slot, Timestamp>,
+    /// The memory of the pairs that all snapshots have gathered for their runs.
+    gathered_bytes: usize,
 }
 
 impl SlotsState {
@@ -113,9 +132,22 @@ impl Slots {
         &self.change_memory
     }
 
-    /// All versions above this timestamp were written since the start, so [`Engine::changed_keys`] can know them.
-    pub(super) fn last_before_start(&self) -> Timestamp {
-        self.last_before_start
+    /// All versions in a slot above this timestamp have passed the buffer since the start, so [`Engine::changed_keys`] can
+    /// know them.
+    pub(super) fn listed_after(&self, slot: Slot) -> Timestamp {
+        self.last_before_start.max(self.lock().unlisted.get(&slot).copied().unwrap_or_default())
+    }
+
+    /// Notes that versions up to a timestamp bypass the buffer.
+    pub(super) fn set_unlisted(&self, slot: Slot, up_to: Timestamp) {
+        self.lock().unlisted.insert(slot, up_to);
+    }
+
+    /// Replaces what a snapshot had gathered by what it has now. Returns the bytes of all snapshots.
+    pub(super) fn count_gathered(&self, before: usize, now: usize) -> usize {
+        let mut state = self.lock();
+        state.gathered_bytes = state.gathered_bytes - before + now;
+        state.gathered_bytes
     }
 
     /// A flag that is set when the replica ends.
@@ -174,14 +206,14 @@ impl Slots {
     }
 
     /// Clears one batch of keys of a slot range on the clear list that is neither in use nor pinned.
-    /// Returns true if there may be more to clear. Returns false while another thread is clearing.
+    /// Returns true if there may be more to clear. Returns false while another thread is clearing, or tables are being dropped.
     pub fn clear(&self) -> Result<bool, MachineError> {
-        let mut current = match self.clearing.try_lock() {
+        let mut state = match self.clearing.try_lock() {
             Ok(guard) => guard,
             Err(TryLockError::WouldBlock) => return Ok(false),
             Err(TryLockError::Poisoned(_)) => panic!("no holder of the lock panics"),
         };
-        let Some(mut clearing) = self.next_clearing(current.take())? else {
+        let Some(mut clearing) = self.next_clearing(&mut state)? else {
             return Ok(false);
         };
         match clearing.next_batch(&*self.engine)? {
@@ -189,15 +221,22 @@ impl Slots {
                 if !batch.changes.is_empty() {
                     self.engine.write(batch)?;
                 }
-                *current = Some(clearing);
+                state.current = Some(clearing);
             }
-            None => {
-                let mut batch = Batch::default();
-                take_off_clear_list(&mut batch, &clearing.slot_range);
-                self.engine.write(batch)?;
-            }
+            None => self.end_clearing(&clearing.slot_range, &mut state)?,
         }
         Ok(true)
+    }
+
+    fn end_clearing(&self, slot_range: &SlotRange, state: &mut ClearingState) -> Result<(), MachineError> {
+        let was_dropped = state.drops.extract_if(.., |(dropped, _)| dropped == slot_range).count() > 0;
+        if was_dropped && let Some(tables) = self.engine.tables() {
+            tables.confirm_drop()?;
+        }
+
+        let mut batch = Batch::default();
+        take_off_clear_list(&mut batch, slot_range);
+        Ok(self.engine.write(batch)?)
     }
 
     /// The slot ranges that are to be cleared.
@@ -215,18 +254,47 @@ impl Slots {
     }
 
     /// Continues with the slot range that was begun if possible, and otherwise begins the first one.
-    fn next_clearing(&self, begun: Option<Clearing>) -> Result<Option<Clearing>, MachineError> {
-        if let Some(begun) = begun
+    fn next_clearing(&self, state: &mut ClearingState) -> Result<Option<Clearing>, MachineError> {
+        if let Some(begun) = state.current.take()
             && self.may_clear(&begun.slot_range)?
         {
             return Ok(Some(begun));
         }
         for slot_range in self.clear_list()? {
-            if self.may_clear(&slot_range)? {
+            if self.may_clear(&slot_range)? && !self.waits_for_drop(&slot_range, state)? {
                 return Ok(Some(Clearing::new(slot_range)));
             }
         }
         Ok(None)
+    }
+
+    /// Begins to drop the tables inside of a slot range that may be cleared, once. Returns whether that is in progress.
+    fn waits_for_drop(
+        &self,
+        slot_range: &SlotRange,
+        state: &mut ClearingState,
+    ) -> Result<bool, MachineError> {
+        let waits = |request: &TableDrop| !request.has_ended() && !is_injected("clear-before-drop");
+        if let Some((_, request)) = state.drops.iter().find(|(dropped, _)| dropped == slot_range) {
+            return Ok(waits(request));
+        }
+
+        let spans = spans_of(slot_range);
+        let Some(tables) = self.engine.tables().filter(|tables| tables.has_table_in(&spans)) else {
+            return Ok(false);
+        };
+        if !is_injected("drop-before-flush") {
+            match self.engine.flush() {
+                // Removals keep their order with the batch that has listed the slot range.
+                Err(EngineError::NoSpace) => return Ok(false),
+                flushed => flushed?,
+            }
+        }
+
+        let request = tables.begin_drop(spans);
+        let is_waiting = waits(&request);
+        state.drops.push((slot_range.clone(), request));
+        Ok(is_waiting)
     }
 
     fn may_clear(&self, slot_range: &SlotRange) -> Result<bool, MachineError> {

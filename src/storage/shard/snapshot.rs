@@ -1,11 +1,12 @@
 //! Sends a replica's state to another replica. Pure.
 //!
 //! The first chunk contains the row and the last one a checksum. The chunks between them contain records
-//! without their slot. Intents and commit records come first, because they are read at once. The receiver stores each chunk in a new slot of its own, and then switches its row in
+//! without their slot. Intents and commit records come first, because they are read at once. The receiver stores each chunk in a new slot of its own (`runs.rs`), and then switches its row in
 //! one small batch.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
@@ -16,12 +17,14 @@ use quorate_base::types::shard::Epoch;
 
 use crate::engine::{Batch, Engine, Pair};
 use crate::machine::{
-    Applied, MachineError, Received, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReceiver, SnapshotSink, SnapshotSource,
+    Applied, MachineError, Received, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReceiver, SnapshotShare, SnapshotSink,
+    SnapshotSource,
 };
 use crate::mvcc::version::Header;
 use crate::mvcc::write::older_location;
 use crate::shard::read::ShardReader;
 use crate::shard::row::Row;
+use crate::shard::runs::Runs;
 use crate::shard::slots::{Fresh, Slots};
 use crate::shard::walk::Walk;
 
@@ -51,6 +54,8 @@ pub(crate) struct Source {
     writer: FrameWriter,
     ready: VecDeque<Pair>,
     count: Count,
+    /// The size of the keys and values in the chunks so far, as the row counts it.
+    read_bytes: Arc<AtomicU64>,
     stage: Stage,
 }
 
@@ -70,6 +75,7 @@ impl Source {
             ready: walk.undecided()?.into(),
             walk,
             count: Count::default(),
+            read_bytes: Arc::default(),
             stage: Stage::Head,
         })
     }
@@ -89,6 +95,7 @@ impl Source {
                 break;
             }
             self.count.add(pair);
+            self.read_bytes.fetch_add(bytes_of_user(pair), Ordering::Relaxed);
             put_pair(&mut payload, pair);
             self.ready.pop_front();
         }
@@ -100,6 +107,10 @@ impl Source {
 impl SnapshotSource for Source {
     fn applied(&self) -> Applied {
         self.walk.row().applied.clone()
+    }
+
+    fn share(&self) -> SnapshotShare {
+        SnapshotShare { read_bytes: Arc::clone(&self.read_bytes), total_bytes: self.walk.row().size.bytes }
     }
 
     fn next(&mut self) -> Result<Option<Bytes>, MachineError> {
@@ -138,10 +149,11 @@ impl SnapshotReceiver for Receiver {
     fn begin(&self) -> Result<Box<dyn SnapshotSink>, MachineError> {
         Ok(Box::new(Sink {
             engine: self.engine.clone(),
+            slots: Arc::clone(&self.slots),
             slot: self.slots.fresh()?,
             epoch: Arc::clone(&self.epoch),
             reader: FrameReader::default(),
-            state: None,
+            head: None,
             count: Count::default(),
             is_complete: false,
             last_version: None,
@@ -152,10 +164,12 @@ impl SnapshotReceiver for Receiver {
 /// Receives one snapshot.
 struct Sink {
     engine: Arc<dyn Engine>,
+    slots: Arc<Slots>,
     slot: Fresh,
     epoch: Arc<dyn Fn() -> Epoch + Send + Sync>,
     reader: FrameReader,
-    state: Option<Bytes>,
+    /// The row, and the runs of the records after it.
+    head: Option<(Bytes, Runs)>,
     count: Count,
     is_complete: bool,
     /// The key and the header of the last version received. The versions of a key arrive from the newest to the oldest.
@@ -165,6 +179,7 @@ struct Sink {
 impl Sink {
     fn store(&mut self, payload: &Bytes) -> Result<(), MachineError> {
         let mut batch = Batch::default();
+        let mut records = Vec::new();
         let mut rest = &payload[..];
         while !rest.is_empty() {
             let (pair, after) = take_pair(rest)?;
@@ -176,9 +191,15 @@ impl Sink {
                 batch.put(layout::expiring(self.slot.slot(), &key), Vec::new());
             }
             self.count.add(&pair);
-            batch.put(self.locate(family, key, &pair)?, pair.1);
+            records.push((family, (self.locate(family, key, &pair)?, pair.1)));
         }
-        Ok(self.engine.write(batch)?)
+
+        let (_, runs) = self.head.as_mut().ok_or_else(|| wrong("its chunks are out of order"))?;
+        records.into_iter().try_for_each(|(family, pair)| runs.add(family, pair, &mut batch))?;
+        if !batch.changes.is_empty() {
+            self.engine.write(batch)?;
+        }
+        runs.write_due()
     }
 
     /// The engine key of the next record. A snapshot has all older versions in one family, but ended ones cost the engine
@@ -213,7 +234,7 @@ impl SnapshotSink for Sink {
             return Err(wrong("there is a chunk after the last one"));
         }
         let (kind, payload) = self.reader.open(chunk)?;
-        match (kind, &self.state) {
+        match (kind, &self.head) {
             (FrameKind::Head, None) => {
                 let row = Row::decode(&payload)?;
                 // The shard has merged since. A replica created after the merge cannot apply the absorb that
@@ -222,7 +243,9 @@ impl SnapshotSink for Sink {
                 if is_older {
                     return Err(wrong("it is older than this replica's descriptor"));
                 }
-                self.state = Some(payload);
+                let runs =
+                    Runs::new(self.engine.clone(), self.slots.clone(), self.slot.slot(), row.last_timestamp);
+                self.head = Some((payload, runs));
                 Ok(())
             }
             (FrameKind::Pairs, Some(_)) => self.store(&payload),
@@ -241,10 +264,11 @@ impl SnapshotSink for Sink {
         }
     }
 
-    fn finish(self: Box<Self>) -> Result<Received, MachineError> {
-        let Some(state) = self.state.clone().filter(|_| self.is_complete) else {
+    fn finish(mut self: Box<Self>) -> Result<Received, MachineError> {
+        let Some((state, mut runs)) = self.head.take().filter(|_| self.is_complete) else {
             return Err(wrong("its last chunk is missing"));
         };
+        runs.write_all()?;
         Ok(Received { slot: Some(self.slot.slot().0), state, hold: Some(Box::new(self.slot)) })
     }
 }
@@ -257,6 +281,19 @@ impl From<FrameError> for MachineError {
 
 fn wrong(reason: &str) -> MachineError {
     MachineError(format!("a received snapshot is invalid: {reason}"))
+}
+
+/// About the bytes of key and value if the record is the newest version of a key that exists, and otherwise 0.
+fn bytes_of_user((sent_key, record): &Pair) -> u64 {
+    /// The family, and the end of the key.
+    const BESIDE_KEY: usize = 3;
+
+    if sent_key.first() != Some(&(Family::Newest as u8)) {
+        return 0;
+    }
+    let header = Header::of(record).ok().filter(|header| !header.is_tombstone());
+    let value_bytes = header.and_then(|header| header.value_bytes(record).ok());
+    value_bytes.map_or(0, |bytes| bytes + sent_key.len().saturating_sub(BESIDE_KEY) as u64)
 }
 
 fn put_pair(out: &mut Vec<u8>, (engine_key, record): &Pair) {

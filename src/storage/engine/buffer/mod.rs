@@ -12,6 +12,7 @@
 //!             file (ended.rs), and everything else goes into the engine below. When the merged layer is too large, the
 //!             keys that have not changed for the longest time follow. Removes the files that are no longer needed
 //!             (emptying.rs), and lists the changed keys (key_lists.rs)
+//! tables      adds and drops whole tables of fjall, without the layers   (tables.rs)
 //! open        reads the remaining files into the merged layer and frozen layers
 //! ```
 //!
@@ -56,6 +57,7 @@ mod opening;
 mod read_times;
 mod reserve;
 mod storing;
+mod tables;
 #[cfg(test)]
 mod tests;
 
@@ -93,7 +95,7 @@ use crate::engine::hang::Calls;
 use crate::engine::overlay::Merged;
 use crate::engine::scratch::Scratch;
 use crate::engine::{
-    Backlog, Batch, ChangedKeys, ChangedRange, EndedRange, Engine, EngineError, IsNeeded, Pair, hang,
+    Backlog, Batch, ChangedKeys, ChangedRange, EndedRange, Engine, EngineError, IsNeeded, Pair, Tables, hang,
 };
 
 /// The buffer has memory for this many full layers. A full layer is frozen.
@@ -455,6 +457,10 @@ impl Engine for BufferedEngine {
             self.key_lists.locked().forget(Timestamp::MAX);
             None
         })
+    }
+
+    fn tables(&self) -> Option<&dyn Tables> {
+        self.below.tables().map(|_| self as &dyn Tables)
     }
 
     fn scratch(&self) -> Option<&Arc<Scratch>> {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 use std::{fs, io, thread};
 
@@ -18,7 +18,7 @@ use quorate_base::env::sync::Locked as _;
 use crate::engine::EngineError;
 use crate::engine::fjall::open::{TABLES, current_list};
 use crate::engine::fjall::plan::{
-    Compaction, DELETED_MIN, RUNS_LIMIT, RUNS_WAITED_FOR, SECOND_LEVEL_TABLES, Shape,
+    Compaction, DELETED_MIN, RUNS_LIMIT, RUNS_WAITED_FOR, SECOND_LEVEL_TABLES, Shape, Unfinished,
 };
 use crate::engine::fjall::reserve::Reserve;
 use crate::engine::fjall::{NEWEST, Shared, is_disk_full, plan};
@@ -28,12 +28,14 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Between two compactions, so that a flush that waits for the lock gets it.
 const PAUSE: Duration = Duration::from_millis(1);
 /// How often a flush that pauses looks whether the compaction has ended.
-const PAUSE_STEP: Duration = Duration::from_millis(20);
+pub(super) const PAUSE_STEP: Duration = Duration::from_millis(20);
 
 impl Shared {
     pub(super) fn compact_until_closed(&self) {
         while !self.hooks.is_closing() {
-            match catch_unwind(AssertUnwindSafe(|| self.compact_once())) {
+            match catch_unwind(AssertUnwindSafe(|| {
+                self.drop_requested_tables().and_then(|()| self.compact_once())
+            })) {
                 Ok(Ok(true)) => thread::park_timeout(PAUSE),
                 Ok(Ok(false)) => thread::park_timeout(CHECK_INTERVAL),
                 // The next call of the engine reports it.
@@ -61,8 +63,7 @@ impl Shared {
 
     /// Returns whether another compaction may be possible at once.
     pub(super) fn compact_once(&self) -> Result<bool, EngineError> {
-        let mut unfinished = self.compacting.locked();
-        self.check()?;
+        let mut unfinished = self.begin_compaction()?;
         let free_bytes = self.free_bytes(&self.reserve.locked());
         let shape = self.shape();
         let Some(compaction) = plan::next(shape, *unfinished, free_bytes) else {
@@ -87,10 +88,24 @@ impl Shared {
     /// Merges all tables. Unlike the planned compactions, this needs space only for the pairs that still exist. Returns false
     /// if the disk is full.
     pub(super) fn compact_everything(&self) -> Result<bool, EngineError> {
-        let _compacting = self.compacting.locked();
-        self.check()?;
+        let _compacting = self.begin_compaction()?;
         let table_bytes = self.model.shrink(self.table_bytes(&self.reserve.locked()));
         self.try_compact(|| self.tree.major_compact(table_bytes, NEWEST))
+    }
+
+    /// Takes the lock for a compaction, and removes the files of a failed run. At any other time, the files of a compaction in
+    /// progress would be removed too. A run holds the reserve, so at most one compaction has happened since its start.
+    pub(super) fn begin_compaction(&self) -> Result<MutexGuard<'_, Unfinished>, EngineError> {
+        let compacting = self.compacting.locked();
+        self.check()?;
+
+        let no_run = self.reserve.locked();
+        let failed_run = self.failed_run.locked().take();
+        drop(no_run);
+        if let Some(first) = failed_run {
+            self.remove_unlisted(first).map_err(|error| self.poison("remove incomplete tables", error))?;
+        }
+        Ok(compacting)
     }
 
     /// The size of new tables, as `plan.rs` counts it.
@@ -98,12 +113,15 @@ impl Shared {
         plan::table_bytes(self.model.enlarge(self.tree.disk_space()), self.free_bytes(reserve))
     }
 
-    fn free_bytes(&self, reserve: &Reserve) -> u64 {
+    pub(super) fn free_bytes(&self, reserve: &Reserve) -> u64 {
         self.model.enlarge(reserve.free_bytes()).min(self.model.free_bytes_max)
     }
 
     /// Returns false if the disk is full, or if the engine is being closed.
-    fn try_compact(&self, compact: impl FnOnce() -> lsm_tree::Result<()>) -> Result<bool, EngineError> {
+    pub(super) fn try_compact(
+        &self,
+        compact: impl FnOnce() -> lsm_tree::Result<()>,
+    ) -> Result<bool, EngineError> {
         let first_new = self.tree.next_table_id();
         match compact() {
             Ok(()) => return Ok(true),
@@ -189,7 +207,7 @@ impl Shared {
         levels.flat_map(|(number, level)| level.list_ids().into_iter().map(move |id| (id, number))).collect()
     }
 
-    /// Removes the tables that a failed compaction has begun. Scans may still read replaced tables, which have lower ids.
+    /// Removes the tables that a failed compaction or run has begun. Scans may still read replaced tables, which have lower ids.
     fn remove_unlisted(&self, first: TableId) -> io::Result<()> {
         let _no_flush = self.reserve.locked();
         let list = self.tree.current_version();

@@ -10,6 +10,7 @@
 //!
 //! - **Detection of damage** in the list of tables (`open.rs`). The library checks each block of a table when it reads it.
 //! - **Reserved disk space** for flushes (`reserve.rs`).
+//! - **A full disk and a brake** for tables that are added or dropped as a whole (`tables.rs`).
 //! - **A quick stop** during a compaction (`hooks.rs`).
 
 mod compaction;
@@ -17,6 +18,7 @@ mod hooks;
 mod open;
 mod plan;
 mod reserve;
+mod tables;
 #[cfg(test)]
 mod tests;
 
@@ -25,7 +27,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 use std::{fmt, io, thread};
 
-use lsm_tree::{AbstractTree as _, AnyTree, Guard as _, IterGuardImpl, SeqNo, SequenceNumberCounter};
+use lsm_tree::{
+    AbstractTree as _, AnyTree, Guard as _, IterGuardImpl, SeqNo, SequenceNumberCounter, TableId,
+};
 
 use quorate_base::env::sync::Locked as _;
 
@@ -36,7 +40,7 @@ use crate::engine::fjall::open::{Compressed, TABLES};
 use crate::engine::fjall::plan::Unfinished;
 use crate::engine::fjall::reserve::Reserve;
 use crate::engine::hang::Calls;
-use crate::engine::{Batch, Engine, EngineError, Pair};
+use crate::engine::{Batch, Engine, EngineError, KeySpan, Pair, TableDrop, Tables};
 
 /// A write flushes when the changes in memory have this size.
 const UNFLUSHED_BYTES_MAX: u64 = 32 * 1024 * 1024;
@@ -87,6 +91,11 @@ struct Shared {
     reserve: Mutex<Reserve>,
     /// Numbers the changes. Locked during a batch, so that a flush has all of it or nothing.
     numbers: Mutex<SequenceNumberCounter>,
+    /// The first table of a run that has failed. The next compaction removes its files before it begins.
+    failed_run: Mutex<Option<TableId>>,
+    /// For the thread that compacts. Limited by the slot ranges that are being cleared.
+    drops: Mutex<Vec<(Vec<KeySpan>, TableDrop)>>,
+    cache_bytes: u64,
     /// The first failure.
     failure: OnceLock<String>,
     hooks: MergeHooks,
@@ -125,6 +134,9 @@ impl FjallEngine {
             compacting: Mutex::default(),
             reserve: Mutex::new(reserve),
             numbers: Mutex::new(numbers),
+            failed_run: Mutex::default(),
+            drops: Mutex::default(),
+            cache_bytes: options.cache_bytes,
             failure: OnceLock::new(),
             hooks,
             model,
@@ -140,6 +152,10 @@ impl FjallEngine {
     /// The number of tables in each level, from the first one on.
     pub fn table_counts(&self) -> Vec<usize> {
         self.shared.tree.current_version().iter_levels().map(|level| level.table_count()).collect()
+    }
+
+    fn wake_compactor(&self) {
+        self.compactor.iter().for_each(|compactor| compactor.thread().unpark());
     }
 
     /// The calls in progress, to detect one that does not end.
@@ -184,16 +200,21 @@ impl Shared {
         let _call = self.calls.begin("flush");
         let mut reserve = self.reserve.locked();
         self.check()?;
-        let sealed = {
-            let numbers = self.numbers.locked();
-            self.maybe_overlap_last_flush(&numbers, &reserve).map_err(|error| self.failed("flush", error))?;
-            self.tree.rotate_memtable()
-        };
-        let Some(sealed) = sealed else {
+        let sealed_bytes = self.seal(&self.numbers.locked(), &reserve)?;
+        self.flush_sealed(sealed_bytes, &mut reserve)
+    }
+
+    /// Begins a new memtable. Returns the size of the old one, unless it is empty.
+    fn seal(&self, numbers: &SequenceNumberCounter, reserve: &Reserve) -> Result<Option<u64>, EngineError> {
+        self.maybe_overlap_last_flush(numbers, reserve).map_err(|error| self.failed("flush", error))?;
+        Ok(self.tree.rotate_memtable().map(|sealed| sealed.size()))
+    }
+
+    fn flush_sealed(&self, sealed_bytes: Option<u64>, reserve: &mut Reserve) -> Result<(), EngineError> {
+        let Some(bytes) = sealed_bytes else {
             return Ok(());
         };
-        let written =
-            reserve.with_space(sealed.size(), || self.tree.flush(&self.tree.get_flush_lock(), NEWEST));
+        let written = reserve.with_space(bytes, || self.tree.flush(&self.tree.get_flush_lock(), NEWEST));
         written.map(drop).map_err(|error| self.failed("flush", error))
     }
 
@@ -292,8 +313,12 @@ impl Engine for FjallEngine {
     fn flush(&self) -> Result<(), EngineError> {
         self.shared.wait_for_compactions()?;
         self.shared.write_tables()?;
-        self.compactor.iter().for_each(|compactor| compactor.thread().unpark());
+        self.wake_compactor();
         Ok(())
+    }
+
+    fn tables(&self) -> Option<&dyn Tables> {
+        Some(self)
     }
 
     fn set_aside(&self, bytes: u64) -> u64 {

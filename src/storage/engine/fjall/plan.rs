@@ -20,6 +20,8 @@ pub(super) const SECOND_LEVEL_TABLES: u8 = 4;
 /// The first level is merged into the second when it has this size, or nearly that of a table. Doing so earlier would
 /// rewrite the second too often.
 const FIRST_LEVEL_BYTES_MIN: u64 = 96 * MIB;
+/// Sorted runs wait while the first level has more than so many times that size.
+const FIRST_LEVELS_BEHIND_MAX: u64 = 4;
 /// With this many runs, a smaller first level is merged into one run.
 const RUNS_MAX: usize = 12;
 /// Each run above this number lets a flush pause longer, up to the maximum.
@@ -89,7 +91,7 @@ fn table_bytes_within(tree_bytes: u64, fitting_bytes: u64) -> u64 {
 pub(super) fn next(shape: Shape, unfinished: Unfinished, free_bytes: u64) -> Option<Compaction> {
     let table_bytes = table_bytes(shape.bytes, free_bytes);
     let has_space = free_bytes > shape.bytes.min(COMPACTION_TABLES_MAX * table_bytes) + table_bytes;
-    let is_first_full = shape.first_level_bytes >= FIRST_LEVEL_BYTES_MIN.max(table_bytes / 4 * 3);
+    let is_first_full = shape.first_level_bytes >= first_level_bytes(table_bytes);
     // With more runs, the library would merge the first level before it is full.
     let can_continue = unfinished.levels && shape.runs < usize::from(SECOND_LEVEL_TABLES);
     let has_many_deletions = shape.deletions >= DELETED_MIN.max(shape.records / DELETED_PART);
@@ -106,6 +108,18 @@ pub(super) fn next(shape: Shape, unfinished: Unfinished, free_bytes: u64) -> Opt
     } else {
         None
     }
+}
+
+/// Whether a sorted run must wait for the compaction of the first level. Tables that do not overlap share a run there, so the
+/// number of runs is no limit for them. They also wait before flushes would have to pause.
+pub(super) fn delays_sorted_run(shape: Shape, free_bytes: u64) -> bool {
+    let full_bytes = first_level_bytes(table_bytes(shape.bytes, free_bytes));
+    let is_behind = shape.first_level_bytes > FIRST_LEVELS_BEHIND_MAX * full_bytes || shape.runs > RUNS_MAX;
+    is_behind && next(shape, Unfinished::default(), free_bytes).is_some()
+}
+
+fn first_level_bytes(table_bytes: u64) -> u64 {
+    FIRST_LEVEL_BYTES_MIN.max(table_bytes / 4 * 3)
 }
 
 /// How long a flush pauses, so that compactions keep up with a load. A large compaction takes many seconds: waiting for its

@@ -16,6 +16,7 @@ mod scanned;
 mod slots;
 mod snapshots;
 mod split;
+mod tables;
 mod takeover;
 mod transactions;
 mod unreadable;
