@@ -43,7 +43,10 @@ const HOMES: &[Home] = &[
             "src/server/ports/http_api/",
         ],
     },
-    Home { names: &["ring"], paths: &["src/tools/backup/s3/signature.rs", "src/tools/backup/keys.rs"] },
+    Home {
+        names: &["ring"],
+        paths: &["src/tools/backup/s3/signature.rs", "src/tools/backup/keys.rs", "src/tools/backup/file.rs"],
+    },
     Home { names: &["argon2"], paths: &["src/base/types/password.rs"] },
     Home { names: &["rcgen"], paths: &["src/tools/commands/security/cert/"] },
     Home { names: &["tikv_jemalloc_sys"], paths: &["src/cli/allocator.rs"] },

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use futures::future::join;
 use futures::stream;
 use futures::stream::{StreamExt, TryStreamExt};
 use tokio::sync::mpsc;
@@ -31,6 +32,7 @@ use crate::backup::catalog;
 use crate::backup::file::FileWriter;
 use crate::backup::hold::Hold;
 use crate::backup::manifest::{FileEntry, Missing, Outside};
+use crate::backup::read_ahead::{Pages, read_ahead};
 use crate::backup::store::Store;
 
 /// Time limit for one page, for all attempts. Longer than any failover.
@@ -121,7 +123,7 @@ impl Copier {
                 report(page);
             }
         };
-        futures::future::join(hold.during(Arc::new(self).copy_groups(range, pages)), reporting).await.0
+        join(hold.during(Arc::new(self).copy_groups(range, pages)), reporting).await.0
     }
 
     async fn copy_groups(self: Arc<Self>, range: &KeyRange, pages: mpsc::Sender<PageRead>) -> Result<Copied> {
@@ -173,7 +175,9 @@ impl Copier {
         let name = format!("{number:05}.data");
         let (cluster, backup) = &self.folder;
         let path = catalog::path(cluster, backup, &name);
-        let written = self.store.write(&path, file.bytes.clone()).await;
+        let hashed = file.clone();
+        let (written, sha256) =
+            join(self.store.write(&path, file.bytes.clone()), offload(move || hashed.sha256())).await;
         written.map_err(|error| error.of_copy(&format!("write {path}")))?;
         Ok(FileEntry {
             name,
@@ -184,7 +188,7 @@ impl Copier {
             records: file.records,
             bytes: file.bytes.len() as u64,
             longest_key: file.longest_key,
-            sha256: offload(move || file.sha256()).await,
+            sha256,
         })
     }
 }
@@ -324,11 +328,14 @@ impl Group<'_> {
         let mut options = ScanOptions::of(part);
         // Any replica returns the same at this timestamp.
         options.options = ReadOptions { read: ReadKind::Follower, deadline: Some(PAGE_WAIT) };
-        let mut pages = self.node.kv.scan_at(options, at);
-        while let Some(mut page) = pages.try_next().await? {
-            self.add(page.take_versions()).await?;
-        }
-        Ok(())
+        let scan = self.node.kv.scan_at(options, at);
+        let consume = |mut pages: Pages| async move {
+            while let Some(versions) = pages.next().await {
+                self.add(versions).await?;
+            }
+            Ok(())
+        };
+        read_ahead(scan, consume).await
     }
 
     /// Reads the changes of a part. From where the history is too short, reads all keys.

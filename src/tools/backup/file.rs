@@ -11,8 +11,8 @@
 //! records also need a word in [`crate::backup::manifest::Manifest::needs`].
 
 use bytes::{Buf, Bytes};
+use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 use quorate_base::codec::frame::{FRAME_BYTES, FrameKind, FrameReader, FrameWriter};
 use quorate_base::codec::value;
@@ -77,7 +77,8 @@ impl DataFile {
 
 /// The SHA-256 of some bytes in hexadecimal digits.
 pub fn sha256(bytes: &[u8]) -> String {
-    format!("{:x}", Sha256::digest(bytes))
+    // Unlike `sha2`, this library is also fast on processors without instructions for SHA-256.
+    digest(&SHA256, bytes).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Collects the records of a file.

@@ -28,6 +28,7 @@ pub mod definitions;
 pub mod users;
 pub mod hold;
 pub mod ranges;
+mod read_ahead;
 pub mod copier;
 pub mod chain;
 pub mod reader;

@@ -10,7 +10,7 @@ const MEMORY_DIVISOR: u64 = 4;
 
 /// The most ranges of a backup, in a command that may use this much memory.
 pub fn of_backup(memory_bytes: Option<u64>) -> usize {
-    fitting(memory_bytes, 32 * MIB).max(6)
+    fitting(memory_bytes, 40 * MIB).max(6)
 }
 
 /// The same for a restore.
@@ -29,7 +29,7 @@ mod tests {
     #[test]
     fn ranges_grow_only_into_a_quarter_of_the_memory() {
         let memories = [None, Some(512 * MIB), Some(2 << 30), Some(8 << 30), Some(1 << 40)];
-        assert_eq!(memories.map(of_backup), [6, 6, 16, 32, 32]);
+        assert_eq!(memories.map(of_backup), [6, 6, 12, 32, 32]);
         assert_eq!(memories.map(of_restore), [12, 12, 12, 25, 32]);
     }
 }
