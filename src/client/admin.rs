@@ -14,7 +14,7 @@ use quorate_api::wire::request::{
 };
 use quorate_base::types::access::{AccessCopy, AccessOverview};
 use quorate_base::types::defrag::{DefragAnswer, DefragRequest};
-use quorate_base::types::inspection::{Inspection, InspectionQuery};
+use quorate_base::types::inspection::{CopyProgress, Inspection, InspectionQuery};
 use quorate_base::types::keyspace::Definition;
 use quorate_base::types::limits::KeyspaceUsage;
 use quorate_base::types::node::Member;
@@ -140,6 +140,18 @@ impl Admin {
         deadline: Duration,
     ) -> Result<Inspection> {
         Ok(*self.sender.ask(address, AdminRequest::inspect(query), deadline).await?)
+    }
+
+    /// The copies that the leader of a shard is sending. Empty while placement knows no leader. Needs the level `view`.
+    /// Cancel-safe.
+    pub async fn copies(&self, shard: ShardId, deadline: Option<Duration>) -> Result<Vec<CopyProgress>> {
+        let Some(leader) = self.explain(shard, deadline).await?.shard.leader_node() else {
+            return Ok(Vec::new());
+        };
+        let query = InspectionQuery::new(Some(leader), Some(shard));
+        let mut copies = self.sender.send(AdminRequest::inspect(query), deadline).await?.copies;
+        copies.retain(|copy| copy.shard == shard);
+        Ok(copies)
     }
 
     /// Lets a node return unused disk space, and waits for the result, which can take many minutes. With `force`, the node

@@ -4250,6 +4250,28 @@ pub struct InspectResponse {
     /// The connections that it has closed since its start, because they took no answer while a budget was full.
     #[prost(uint64, tag = "24")]
     pub closed_readers: u64,
+    /// The copies of shards that its leaders are sending. Empty for nodes up to 0.8.0.
+    #[prost(message, repeated, tag = "25")]
+    pub copies: ::prost::alloc::vec::Vec<CopyProgress>,
+}
+/// How far a leader has sent its shard to a replica.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopyProgress {
+    /// The shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// The node that receives the copy.
+    #[prost(uint64, tag = "2")]
+    pub node: u64,
+    /// The size of the keys and values that were sent. Their older versions are sent too, but do not count.
+    #[prost(uint64, tag = "3")]
+    pub sent_bytes: u64,
+    /// The same for the whole shard.
+    #[prost(uint64, tag = "4")]
+    pub total_bytes: u64,
+    /// An estimate from the speed so far. Not set: nothing was sent yet.
+    #[prost(uint64, optional, tag = "5")]
+    pub time_left_ms: ::core::option::Option<u64>,
 }
 /// Begins a rewrite of a node's engine, or asks for its result.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

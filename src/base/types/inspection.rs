@@ -64,6 +64,36 @@ pub struct Inspection {
     pub slowed_callers: Vec<SlowedCaller>,
     /// Empty for nodes up to 0.8.0.
     pub budgets: Vec<MemoryBudget>,
+    /// The copies of shards that its leaders are sending. Empty for nodes up to 0.8.0.
+    pub copies: Vec<CopyProgress>,
+}
+
+/// How far a leader has sent its shard to a replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CopyProgress {
+    pub shard: ShardId,
+    /// The node that receives the copy.
+    pub node: NodeId,
+    /// The size of the keys and values that were sent. Their older versions are sent too, but do not count.
+    pub sent_bytes: u64,
+    pub total_bytes: u64,
+    /// An estimate from the speed so far. `None`: nothing was sent yet.
+    pub time_left: Option<Duration>,
+}
+
+impl CopyProgress {
+    /// A copy that has not sent anything.
+    pub fn new(shard: ShardId, node: NodeId, total_bytes: u64) -> CopyProgress {
+        CopyProgress { shard, node, sent_bytes: 0, total_bytes, time_left: None }
+    }
+
+    /// The same copy after it has sent so many bytes in this time.
+    pub fn after(self, sent_bytes: u64, took: Duration) -> CopyProgress {
+        let sent_bytes = sent_bytes.min(self.total_bytes);
+        let left_s = took.as_secs_f64() * (self.total_bytes - sent_bytes) as f64 / sent_bytes as f64;
+        CopyProgress { sent_bytes, time_left: Duration::try_from_secs_f64(left_s).ok(), ..self }
+    }
 }
 
 /// A part of a node's memory that limits what clients can make it hold.

@@ -103,6 +103,14 @@ pub struct ShardOverview {
     pub quiet_for: Duration,
 }
 
+impl ShardOverview {
+    /// The node of the leader that has reported last.
+    pub fn leader_node(&self) -> Option<NodeId> {
+        let leader = self.report.as_ref()?.leader;
+        Some(self.shard.replicas.iter().find(|replica| replica.id == leader)?.node)
+    }
+}
+
 /// An operator in progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OperatorOverview {

@@ -25,6 +25,7 @@ use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks;
 use quorate_base::env::throttle::SnapshotThrottle;
 use quorate_base::injected::is_injected;
+use quorate_base::types::inspection::CopyProgress;
 use quorate_base::types::log::RaftRole;
 use quorate_base::types::shard::Replica;
 use quorate_base::types::{GroupId, NodeId, Position, ReplicaId, RequestId};
@@ -196,6 +197,7 @@ impl Group {
             from: opening.replica,
             channel: opening.channel,
             held_log: Arc::default(),
+            copies: Arc::default(),
             applied: hosted.applied(),
             creations: Arc::new(ReplicaCreations::new(opening.descriptor_source)),
             snapshot_throttle: opening.snapshot_throttle,
@@ -245,6 +247,11 @@ impl Group {
 
     pub fn id(&self) -> GroupId {
         self.inner.group
+    }
+
+    /// The snapshots that this replica is sending.
+    pub fn copies(&self) -> Vec<CopyProgress> {
+        self.inner.network.copies.progress(self.id().as_shard())
     }
 
     pub fn replica(&self) -> ReplicaId {

@@ -61,6 +61,7 @@ mod log_store;
 mod members;
 mod local_replicas;
 mod slow_voter;
+mod copies;
 mod held_log;
 mod network;
 mod questions;

@@ -34,6 +34,7 @@ use quorate_storage::machine::SnapshotSource;
 use crate::raft::commits::{FollowerReaders, join_commits};
 use crate::raft::config::{RaftVote, Snapshot, TypeConfig};
 use crate::raft::convert;
+use crate::raft::copies::Copies;
 use crate::raft::held_log::{HeldLog, SnapshotProgress};
 use crate::raft::replica_creation::{ReplicaCreations, ReplicaCreator};
 use crate::raft::state_machine::SnapshotData;
@@ -48,6 +49,7 @@ pub(super) struct Network {
     pub(super) from: ReplicaId,
     pub(super) channel: Arc<dyn Channel>,
     pub(super) held_log: Arc<HeldLog>,
+    pub(super) copies: Arc<Copies>,
     /// The last entry that this replica has applied.
     pub(super) applied: watch::Receiver<Option<Position>>,
     pub(super) creations: Arc<ReplicaCreations>,
@@ -74,6 +76,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             route,
             service: self.channel.node(*node),
             held_log: Arc::clone(&self.held_log),
+            copies: Arc::clone(&self.copies),
             applied: self.applied.clone(),
             snapshot_throttle: Arc::clone(&self.snapshot_throttle),
             follower_readers: Arc::clone(self.readers_at(target.kind())),
@@ -98,6 +101,7 @@ pub(super) struct Sender {
     route: Route,
     service: Arc<dyn Service>,
     held_log: Arc<HeldLog>,
+    copies: Arc<Copies>,
     applied: watch::Receiver<Option<Position>>,
     snapshot_throttle: Arc<SnapshotThrottle>,
     follower_readers: Arc<FollowerReaders>,
@@ -172,6 +176,7 @@ impl Sender {
         // The wait for the receiver begins only now, so the wait for the permit does not count against it.
         progress.send_modify(|progress| progress.offer(0));
         let progress_receiver = progress.subscribe();
+        let _listed = self.copies.begin(self.creator.to.node, source.share());
 
         // Only a stall times out, not the whole transfer, because a shard can have any size.
         tokio::select! {

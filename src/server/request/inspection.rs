@@ -64,6 +64,7 @@ async fn inspect_here(host: &Host, shard: Option<ShardId>) -> Inspection {
     inspection.groups_lacking_replicas = latest::groups_lacking_replicas();
     inspection.times_deposed =
         times_deposed(host.registry.groups().iter().flat_map(Group::deposition_ages).collect());
+    inspection.copies = replicas.iter().flat_map(|replica| replica.group().copies()).collect();
     inspection.shards = busiest(replicas, shard);
     inspection.failed_conditions = host.conditions.failed().recent();
     inspection.slowed_callers = host.fair_use.slowed_callers();

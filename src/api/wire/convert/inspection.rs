@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use quorate_base::types::inspection::{
-    DiskParts, Inspection, InspectionQuery, KeySample, MemoryBudget, NodeTotals, SampledKey, SlowedCaller,
+    CopyProgress, DiskParts, Inspection, InspectionQuery, KeySample, MemoryBudget, NodeTotals, SampledKey,
+    SlowedCaller,
 };
 use quorate_base::types::report::Load;
 use quorate_base::types::token_ends::ExpiringToken;
-use quorate_base::types::{ClusterId, ShardId};
+use quorate_base::types::{ClusterId, NodeId, ShardId};
 
 use crate::error::{Error, Result};
 use crate::wire::convert::admin::{decode_node_report, encode_node_report};
@@ -61,6 +62,7 @@ pub fn inspection_out(inspection: Inspection) -> v1::InspectResponse {
         slowed_callers: callers.map(caller_out).collect(),
         budgets: inspection.budgets.into_iter().map(encode_budget).collect(),
         closed_readers: inspection.totals.closed_readers,
+        copies: inspection.copies.into_iter().map(encode_copy).collect(),
     }
 }
 
@@ -86,7 +88,25 @@ pub fn inspection_of(message: v1::InspectResponse) -> Result<Inspection> {
     inspection.failed_conditions = decode_sample(message.failed_condition_keys.unwrap_or_default())?;
     inspection.slowed_callers = message.slowed_callers.into_iter().map(decode_caller).collect();
     inspection.budgets = message.budgets.into_iter().map(decode_budget).collect();
+    inspection.copies = message.copies.into_iter().map(decode_copy).collect();
     Ok(inspection)
+}
+
+fn encode_copy(copy: CopyProgress) -> v1::CopyProgress {
+    v1::CopyProgress {
+        shard: copy.shard.0,
+        node: copy.node.0,
+        sent_bytes: copy.sent_bytes,
+        total_bytes: copy.total_bytes,
+        time_left_ms: copy.time_left.map(|time| time.as_millis() as u64),
+    }
+}
+
+fn decode_copy(message: v1::CopyProgress) -> CopyProgress {
+    let mut copy = CopyProgress::new(ShardId(message.shard), NodeId(message.node), message.total_bytes);
+    copy.sent_bytes = message.sent_bytes;
+    copy.time_left = message.time_left_ms.map(Duration::from_millis);
+    copy
 }
 
 pub(super) fn encode_disk(disk: DiskParts) -> v1::DiskParts {

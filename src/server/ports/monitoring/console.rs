@@ -15,11 +15,14 @@ use axum::response::{IntoResponse, Redirect, Response as HttpResponse};
 use axum::routing::get;
 use futures::future::join_all;
 use serde_json::{Value as Json, json};
+use tokio::time::timeout;
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{AdminRequest, Call, OverviewQuery, Service, TypedRequest};
 use quorate_base::env::sync::Locked;
+use quorate_base::types::inspection::InspectionQuery;
 use quorate_base::types::node_names::NodeNames;
+use quorate_base::types::overview::{Overview, ShardOverview};
 use quorate_base::types::{Key, NodeId, ShardId, engine_advice};
 use quorate_storage::machine::Membership;
 
@@ -52,6 +55,8 @@ const FILES: &[PageFile] = &[
 
 /// Time limit for placement's answer. It leaves time to ask the other nodes within the page's own time limit.
 const ANSWER_MAX: Duration = Duration::from_secs(4);
+/// The page is useful without the progress of copies.
+const COPIES_MAX: Duration = Duration::from_millis(500);
 
 const HEADERS: [(HeaderName, &str); 3] = [
     (
@@ -114,8 +119,27 @@ async fn state(node: &HostCell) -> HttpResponse {
     // The rest of the page is useful without the sizes.
     state["keyspaces"] = keyspaces_json(&host.keyspaces.list(), &usage.unwrap_or_default(), &overview.shards);
     state["outage"] = outage;
+    state["copies"] = copies(node, &overview).await;
     state["engine_advice"] = json!(engine_advice::for_cluster(&overview, &engines(host)));
     answer(Ok(state))
+}
+
+/// Asks the leaders of the shards that operators copy. A leader that does not answer at once is left out.
+async fn copies(node: &HostCell, overview: &Overview) -> Json {
+    let copying = overview.operators.iter().filter(|operator| operator.bytes > 0);
+    let copied: BTreeSet<ShardId> = copying.map(|operator| operator.shard).collect();
+    let shards = overview.shards.iter().filter(|shard| copied.contains(&shard.shard.id));
+    let leaders: BTreeSet<NodeId> = shards.filter_map(ShardOverview::leader_node).collect();
+
+    let inspect = |leader| {
+        timeout(COPIES_MAX, ask(node, AdminRequest::inspect(InspectionQuery::new(Some(leader), None))))
+    };
+    let inspections = join_all(leaders.into_iter().map(inspect)).await.into_iter().flatten().flatten();
+    let copies = inspections.flat_map(|inspection| inspection.copies).map(|copy| {
+        let time_left_ms = copy.time_left.map(|left| left.as_millis() as u64);
+        json!({ "shard": copy.shard.0, "sent_bytes": copy.sent_bytes, "total_bytes": copy.total_bytes, "time_left_ms": time_left_ms })
+    });
+    copies.collect()
 }
 
 /// The storage engines that the nodes have sent with their history.

@@ -1,6 +1,7 @@
 //! Commands for operators, the changes that placement makes to shards: list, cancel.
 
 use clap::{Args, Subcommand};
+use futures::future::join_all;
 use serde_json::{Value as Json, json};
 
 use quorate_api::error::Error;
@@ -15,7 +16,7 @@ use crate::commands::admin::nodes::Nodes;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::table;
-use crate::commands::common::{render, text};
+use crate::commands::common::{copy_progress, render, text};
 
 #[derive(Debug, Subcommand)]
 pub enum OperatorCommand {
@@ -35,8 +36,8 @@ pub async fn run(command: OperatorCommand, context: &Context) -> Result<(), Fail
 #[derive(Debug, Args)]
 #[command(after_help = "\
 An operator is a change that placement makes to one shard, such as moving a replica. A shard has at
-most one. GOAL is what placement wants to achieve, NEXT the next step, and EXPIRES the time after
-which the operator is canceled.
+most one. GOAL is what placement wants to achieve, NEXT the next step with the progress of its copy,
+and EXPIRES the time after which the operator is canceled.
 
 Example:
   quorate operator list
@@ -45,20 +46,26 @@ pub struct ListArgs {}
 
 async fn list(context: &Context) -> Result<(), Failure> {
     let query = OverviewQuery::default();
-    let overview = context.admin()?.overview(query, None).await?;
+    let admin = context.admin()?;
+    let overview = admin.overview(query, None).await?;
+    let copies = join_all(overview.operators.iter().map(|it| copy_progress::of_operator(&admin, it))).await;
     if context.is_json() {
-        let operators: Vec<Json> = overview.operators.iter().map(operator_json).collect();
+        let mut operators: Vec<Json> = overview.operators.iter().map(operator_json).collect();
+        for (operator, copy) in operators.iter_mut().zip(copies) {
+            operator["copy"] = copy.map(copy_progress::json).into();
+        }
         let list = json!({ "paused": overview.paused, "operators": operators });
         return context.print_json(list);
     }
     let nodes = Nodes::listed(&overview);
     let mut table = table(&["SHARD", "GOAL", "ACTION", "NEXT", "EXPIRES", "REASON"]);
-    for operator in &overview.operators {
+    for (operator, copy) in overview.operators.iter().zip(copies) {
+        let progress = copy.map(|copy| format!(" ({})", copy_progress::text(copy))).unwrap_or_default();
         table.add_row([
             operator.shard.to_string(),
             Goal::title(&operator.aim).to_owned(),
             nodes.in_text(&operator.action),
-            nodes.in_text(&operator.step),
+            nodes.in_text(&operator.step) + &progress,
             render::until(overview.at, operator.expires),
             nodes.in_text(&operator.reason),
         ]);

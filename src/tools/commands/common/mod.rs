@@ -10,6 +10,7 @@ pub mod environment;
 pub mod progress;
 pub mod context;
 pub mod waiting;
+pub(crate) mod copy_progress;
 pub(crate) mod moment;
 pub mod consistency;
 

@@ -1,6 +1,7 @@
 //! Waits for long work and reports it, or polls placement while a command waits for it. Polling survives a change of placement's leader and ends at
 //! Ctrl-C. The request itself stays in force. Every error mentions that.
 
+use std::future::ready;
 use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -28,16 +29,28 @@ pub(crate) async fn with_progress<T>(
     line: impl Fn() -> String,
     context: &Context,
 ) -> T {
+    with_asked_progress(work, || ready(line()), context).await
+}
+
+/// The same for a line that needs a request. The work continues meanwhile.
+pub(crate) async fn with_asked_progress<T, Line: Future<Output = String>>(
+    work: impl Future<Output = T>,
+    line: impl Fn() -> Line,
+    context: &Context,
+) -> T {
     let started = Instant::now();
-    let mut work = std::pin::pin!(work);
-    loop {
-        match tokio::time::timeout(LINE_INTERVAL, &mut work).await {
-            Ok(done) => return done,
-            Err(_) if context.is_json() => {}
-            Err(_) => {
-                context.environment.notify(format!("{}: {}", render::seconds(started.elapsed()), line()))
-            }
+    let reporting = async {
+        loop {
+            tokio::time::sleep(LINE_INTERVAL).await;
+            let line = line().await;
+            context.environment.notify(format!("{}: {line}", render::seconds(started.elapsed())));
         }
+    };
+    // Cancel-safe: the lines only read.
+    tokio::select! {
+        biased;
+        done = work => done,
+        never = reporting, if !context.is_json() => never,
     }
 }
 

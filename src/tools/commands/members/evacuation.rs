@@ -91,7 +91,7 @@ impl Evacuation {
     /// A shard that still has to move, preferably one without an operator; or placement's own group.
     pub(crate) fn remaining_shard(self, overview: &Overview, node: NodeId) -> Option<ShardId> {
         let remains = |shard: &&ShardOverview| match self {
-            Evacuation::Drain => leader_of(shard) == Some(node),
+            Evacuation::Drain => shard.leader_node() == Some(node),
             Evacuation::Decommission => shard.shard.replica_on(node).is_some(),
         };
         let is_moving = |id| overview.operators.iter().any(|it| it.shard == id);
@@ -99,12 +99,6 @@ impl Evacuation {
         let placement = (self == Evacuation::Decommission).then_some(ShardId::PLACEMENT);
         shards.min_by_key(|id| is_moving(*id)).or(placement)
     }
-}
-
-fn leader_of(shard: &ShardOverview) -> Option<NodeId> {
-    let leader = shard.report.as_ref()?.leader;
-    let mut replicas = shard.shard.replicas.iter();
-    Some(replicas.find(|replica| replica.id == leader)?.node)
 }
 
 /// According to placement. After a change of its leader, placement may count too few.

@@ -20,6 +20,7 @@ use crate::commands::admin::access;
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::admin::nodes::{NodeArgs, Nodes};
 use crate::commands::common::context::Context;
+use crate::commands::common::copy_progress;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::Countdown;
 use crate::commands::common::waiting::Waiting;
@@ -332,7 +333,7 @@ async fn wait_with(
         }
         let (count, line) = evacuation.progress(remaining);
         let done_for = done_since.filter(|_| evacuation.is_done(remaining)).map(|at| waiting.elapsed() - at);
-        match done_for.map(Evacuation::last_wait).or_else(|| activity(&overview, id)) {
+        match done_for.map(Evacuation::last_wait).or(activity(&overview, id, admin).await) {
             Some(activity) => countdown.show(count, &format!("{line}; {activity}")),
             None => countdown.show(count, &line),
         }
@@ -351,9 +352,9 @@ async fn wait_with(
 }
 
 /// One of the changes in progress that move something off the node.
-fn activity(overview: &Overview, node: NodeId) -> Option<String> {
+async fn activity(overview: &Overview, node: NodeId, admin: &Admin) -> Option<String> {
     let operator = overview.operators.iter().find(|operator| operator.from_node == Some(node))?;
-    Some(manual_operators::activity(operator, overview))
+    Some(manual_operators::activity(operator, overview, copy_progress::of_operator(admin, operator).await))
 }
 
 /// Placement removes a node only when it has no replicas.

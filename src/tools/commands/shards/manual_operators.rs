@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::inspection::CopyProgress;
 use quorate_base::types::operator::Goal;
 use quorate_base::types::overview::{Arrangement, NodeOverview, OperatorOverview, Overview};
 use quorate_base::types::shard::ShardDescriptor;
@@ -14,8 +15,8 @@ use crate::commands::admin::nodes::Nodes;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::LINE_INTERVAL;
-use crate::commands::common::render;
 use crate::commands::common::waiting::Waiting;
+use crate::commands::common::{copy_progress, render};
 
 /// Number of events in the error of a failed operator.
 const EVENTS_SHOWN: usize = 3;
@@ -79,19 +80,27 @@ pub(crate) async fn wait(shard: ShardId, what: &str, context: &Context) -> Resul
         } else if !overview.paused && waiting.elapsed() - shown >= LINE_INTERVAL {
             shown = waiting.elapsed();
             let (elapsed, ends) = (render::seconds(shown), render::until(overview.at, operator.expires));
-            let activity = activity(operator, &overview);
+            let activity =
+                activity(operator, &overview, copy_progress::of_operator(&context.admin()?, operator).await);
             context.environment.notify(format!("{elapsed}: {activity}; it times out {ends}"));
         }
     }
 }
 
 /// The current step of an operator, and why it can take long.
-pub(crate) fn activity(operator: &OperatorOverview, overview: &Overview) -> String {
+pub(crate) fn activity(
+    operator: &OperatorOverview,
+    overview: &Overview,
+    copy: Option<CopyProgress>,
+) -> String {
     let nodes = Nodes::listed(overview);
     let step = format!("{}: {}", operator.shard.group(), nodes.in_text(&operator.step));
     let is_needed = |node: &&NodeOverview| operator.to_node == Some(node.member.id);
     if let Some(node) = overview.nodes.iter().find(is_needed).filter(|node| node.health != "up") {
         return format!("{step} ({} is {})", nodes.shown(node.member.id), node.health);
+    }
+    if let Some(copy) = copy {
+        return format!("{step} ({})", copy_progress::text(copy));
     }
     match (operator.right_shard, operator.bytes) {
         (Some(_), _) => format!(
@@ -158,9 +167,9 @@ mod tests {
             to_node: None,
             right_shard: None,
         };
-        assert_eq!(activity(&copy, &overview(&[])), "s5: add a replica on n4 (the shard has 3.00 MiB)");
+        assert_eq!(activity(&copy, &overview(&[]), None), "s5: add a replica on n4 (the shard has 3.00 MiB)");
         let merge = OperatorOverview { right_shard: Some(ShardId(6)), ..copy };
-        assert!(activity(&merge, &overview(&[])).contains("long backups"));
+        assert!(activity(&merge, &overview(&[]), None).contains("long backups"));
     }
 
     #[test]

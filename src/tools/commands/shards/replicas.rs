@@ -14,8 +14,8 @@ use crate::commands::admin::cluster::ask_nodes;
 use crate::commands::admin::nodes::{NodeArgs, Nodes};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
-use crate::commands::common::text;
-use crate::commands::common::waiting::with_progress;
+use crate::commands::common::waiting::{with_asked_progress, with_progress};
+use crate::commands::common::{copy_progress, text};
 
 /// Time limit of the change. A new replica first receives a snapshot of the shard.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(120);
@@ -45,9 +45,13 @@ pub async fn add(args: AddReplicaArgs, context: &Context) -> Result<(), Failure>
     let node = nodes.find(&args.node, args.by)?;
     let name = nodes.shown(node);
     let deadline = Some(deadline(context));
-    let progress =
-        || format!("waiting for the copy of {shard} on {name}; the shard's leader logs how much it has sent");
-    let changed = with_progress(admin.add_replica(shard, node, deadline), progress, context).await;
+    let progress = || async {
+        match copy_progress::to_node(&admin, shard, node).await {
+            Some(copy) => format!("{shard} on {name}: {}", copy_progress::text(copy)),
+            None => format!("waiting for the copy of {shard} on {name}"),
+        }
+    };
+    let changed = with_asked_progress(admin.add_replica(shard, node, deadline), progress, context).await;
     let changed = changed.map_err(|error| nodes.in_error(error))?;
     print(&changed, &format!("added a replica of {shard} on {name}"), context)
 }

@@ -595,7 +595,7 @@ class ExpiringToken(_message.Message):
     def __init__(self, user: _Optional[str] = ..., left_s: _Optional[int] = ...) -> None: ...
 
 class InspectResponse(_message.Message):
-    __slots__ = ("report", "disk", "refuses_puts", "history_held_ms", "read_time_us", "clock_ahead_ms", "certificate_left_s", "backup_age_ms", "standby_behind_ms", "groups_lacking_replicas", "conditional_writes", "failed_conditions", "disk_reads", "processor_periods", "throttled_periods", "shards", "failed_condition_keys", "slowed_callers", "sync_under_way_ms", "space_returns_in_ms", "expiring_tokens", "times_deposed", "budgets", "closed_readers")
+    __slots__ = ("report", "disk", "refuses_puts", "history_held_ms", "read_time_us", "clock_ahead_ms", "certificate_left_s", "backup_age_ms", "standby_behind_ms", "groups_lacking_replicas", "conditional_writes", "failed_conditions", "disk_reads", "processor_periods", "throttled_periods", "shards", "failed_condition_keys", "slowed_callers", "sync_under_way_ms", "space_returns_in_ms", "expiring_tokens", "times_deposed", "budgets", "closed_readers", "copies")
     REPORT_FIELD_NUMBER: _ClassVar[int]
     DISK_FIELD_NUMBER: _ClassVar[int]
     REFUSES_PUTS_FIELD_NUMBER: _ClassVar[int]
@@ -620,6 +620,7 @@ class InspectResponse(_message.Message):
     TIMES_DEPOSED_FIELD_NUMBER: _ClassVar[int]
     BUDGETS_FIELD_NUMBER: _ClassVar[int]
     CLOSED_READERS_FIELD_NUMBER: _ClassVar[int]
+    COPIES_FIELD_NUMBER: _ClassVar[int]
     report: NodeReport
     disk: DiskParts
     refuses_puts: bool
@@ -644,7 +645,22 @@ class InspectResponse(_message.Message):
     times_deposed: int
     budgets: _containers.RepeatedCompositeFieldContainer[MemoryBudget]
     closed_readers: int
-    def __init__(self, report: _Optional[_Union[NodeReport, _Mapping]] = ..., disk: _Optional[_Union[DiskParts, _Mapping]] = ..., refuses_puts: bool = ..., history_held_ms: _Optional[int] = ..., read_time_us: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., certificate_left_s: _Optional[int] = ..., backup_age_ms: _Optional[int] = ..., standby_behind_ms: _Optional[int] = ..., groups_lacking_replicas: _Optional[int] = ..., conditional_writes: _Optional[int] = ..., failed_conditions: _Optional[int] = ..., disk_reads: _Optional[int] = ..., processor_periods: _Optional[int] = ..., throttled_periods: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[KeySample, _Mapping]]] = ..., failed_condition_keys: _Optional[_Union[KeySample, _Mapping]] = ..., slowed_callers: _Optional[_Iterable[_Union[SlowedCaller, _Mapping]]] = ..., sync_under_way_ms: _Optional[int] = ..., space_returns_in_ms: _Optional[int] = ..., expiring_tokens: _Optional[_Iterable[_Union[ExpiringToken, _Mapping]]] = ..., times_deposed: _Optional[int] = ..., budgets: _Optional[_Iterable[_Union[MemoryBudget, _Mapping]]] = ..., closed_readers: _Optional[int] = ...) -> None: ...
+    copies: _containers.RepeatedCompositeFieldContainer[CopyProgress]
+    def __init__(self, report: _Optional[_Union[NodeReport, _Mapping]] = ..., disk: _Optional[_Union[DiskParts, _Mapping]] = ..., refuses_puts: bool = ..., history_held_ms: _Optional[int] = ..., read_time_us: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., certificate_left_s: _Optional[int] = ..., backup_age_ms: _Optional[int] = ..., standby_behind_ms: _Optional[int] = ..., groups_lacking_replicas: _Optional[int] = ..., conditional_writes: _Optional[int] = ..., failed_conditions: _Optional[int] = ..., disk_reads: _Optional[int] = ..., processor_periods: _Optional[int] = ..., throttled_periods: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[KeySample, _Mapping]]] = ..., failed_condition_keys: _Optional[_Union[KeySample, _Mapping]] = ..., slowed_callers: _Optional[_Iterable[_Union[SlowedCaller, _Mapping]]] = ..., sync_under_way_ms: _Optional[int] = ..., space_returns_in_ms: _Optional[int] = ..., expiring_tokens: _Optional[_Iterable[_Union[ExpiringToken, _Mapping]]] = ..., times_deposed: _Optional[int] = ..., budgets: _Optional[_Iterable[_Union[MemoryBudget, _Mapping]]] = ..., closed_readers: _Optional[int] = ..., copies: _Optional[_Iterable[_Union[CopyProgress, _Mapping]]] = ...) -> None: ...
+
+class CopyProgress(_message.Message):
+    __slots__ = ("shard", "node", "sent_bytes", "total_bytes", "time_left_ms")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    NODE_FIELD_NUMBER: _ClassVar[int]
+    SENT_BYTES_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    TIME_LEFT_MS_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    node: int
+    sent_bytes: int
+    total_bytes: int
+    time_left_ms: int
+    def __init__(self, shard: _Optional[int] = ..., node: _Optional[int] = ..., sent_bytes: _Optional[int] = ..., total_bytes: _Optional[int] = ..., time_left_ms: _Optional[int] = ...) -> None: ...
 
 class DefragRequest(_message.Message):
     __slots__ = ("cluster_id", "node", "force", "ticket")

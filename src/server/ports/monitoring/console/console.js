@@ -302,6 +302,7 @@ function snapshotOf(answer) {
     shards,
     places: new Map(shards.map((shard, place) => [shard.id, place])),
     operators,
+    copies: new Map((answer.copies ?? []).map((copy) => [copy.shard, copy])),
     sharedPrefix: sharedPrefixOf(shards.filter((shard) => shard.name === null)),
   };
   snapshot.shares = sharesOf(shards);
@@ -760,8 +761,18 @@ function fillOperator(entry, operator) {
 function stepText(operator) {
   if (operator.progress === 'done') return 'Done';
   if (operator.progress === 'stale') return 'Outdated because the shard has changed; will be cancelled';
-  const bytes = operator.bytes > 0 ? `, ${byteText(operator.bytes)} to copy` : '';
-  return `Step: ${plain(operator.step)}${bytes}`;
+  return `Step: ${plain(operator.step)}${copyText(operator)}`;
+}
+
+/**
+ * @param {{shard: number, bytes: number}} operator
+ * @returns {string}
+ */
+function copyText(operator) {
+  const copy = page.snapshot.copies.get(operator.shard);
+  if (copy === undefined) return operator.bytes > 0 ? `, ${byteText(operator.bytes)} to copy` : '';
+  const left = copy.time_left_ms === null ? '' : `, ${durationText(copy.time_left_ms)} left`;
+  return `, copied ${byteText(copy.sent_bytes)} of ${byteText(copy.total_bytes)}${left}`;
 }
 
 function operatorTimeText(operator) {
