@@ -747,7 +747,7 @@ async fn internal_keys_of_etcd_clients_can_be_left_out() {
         ("z\n", "there may be more keys: see --limit, or continue with --cursor")
     );
     let rest = run_command(&cluster, &["scan", "--keys-only", "--reverse", "--cursor", cursor]).await;
-    assert_eq!((rest.out(), rest.err.as_str()), ("\u{0}a\n", ""));
+    assert_eq!((rest.out(), rest.err.as_str()), ("\\u{0}a\n", ""));
     let outside = run_command(&cluster, &["scan", "--prefix", "z", "--cursor", cursor]).await;
     assert!(outside.err.contains("cursor: must be"), "{}", outside.err);
     let internal = run_command(&cluster, &["scan", "--prefix", "\0etcd/", "--limit", "0"]).await;

@@ -84,10 +84,13 @@ async fn disturb(cluster: &mut Cluster) -> Result<i64, Failed> {
         sleep(2 * CALM).await;
         cluster.processes.start(node)?;
         cluster.ready().await?;
+        println!("stock after a kill of n{}: {}", node + 1, stock(&kv).await?);
         sleep(CALM).await;
     }
 
     timed(cluster.command(&["shard", "split", "--at", "balance/000100", "--timeout", "1m"])).await?;
+    println!("stock after a split: {}", stock(&kv).await?);
+
     cluster.join(1).await?;
     let shards = admin.shards(CALM).await?.into_iter().map(|view| view.shard);
     let hot = shards

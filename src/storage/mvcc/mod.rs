@@ -25,6 +25,7 @@
 
 pub mod version;
 pub mod write;
+pub mod authors;
 pub mod history;
 mod past;
 pub mod read;

@@ -19,7 +19,7 @@ use quorate_base::codec::layout;
 use quorate_base::codec::layout::{Family, KeyParts, Slot};
 use quorate_base::types::key::VALUE_BYTES_MAX;
 use quorate_base::types::request::{KeyValue, StoredValue, Versioned};
-use quorate_base::types::{Key, KeyRange, RequestId, Timestamp, Ttl};
+use quorate_base::types::{Key, KeyRange, Timestamp, Ttl};
 
 use crate::engine::overlay::View;
 use crate::engine::{EngineError, Pair};
@@ -321,27 +321,10 @@ pub(super) fn read_chunks<V: View + ?Sized>(
     Ok((value.len() == bytes).then(|| Bytes::from(value)))
 }
 
-/// The version that a request created, if it is among the key's older versions above `above`.
-pub fn made_by<V: View + ?Sized>(
-    view: &V,
-    slot: Slot,
-    key: &[u8],
-    request: RequestId,
-    above: Timestamp,
-) -> Result<Option<Header>, MachineError> {
-    let (start, _) = layout::history_from(slot, key, Timestamp::MAX);
-    let end = layout::history(slot, key, above);
-    for pair in history::between(view, (&start, &end), above, true) {
-        let header = Header::of(&pair?.1)?;
-        if header.author.request == request {
-            return Ok(Some(header));
-        }
-    }
-    Ok(None)
-}
-
 #[cfg(test)]
 mod tests {
+    use quorate_base::types::RequestId;
+
     use crate::engine::{Batch, Engine, MemoryEngine, Overlay};
     use crate::mvcc::Author;
     use crate::mvcc::write::Current;

@@ -32,6 +32,7 @@ use quorate_base::types::{Position, ReplicaId, Timestamp};
 use crate::engine::overlay::View;
 use crate::engine::{Batch, Engine, Overlay};
 use crate::machine::{MachineError, Membership};
+use crate::mvcc::authors::Authors;
 use crate::shard::apply_merge::AbsorbedReplica;
 use crate::shard::command::{Answer, Body, Command, Split, SplitOutcome};
 use crate::shard::gaps::Gaps;
@@ -77,6 +78,8 @@ pub(crate) struct Applier<'e> {
     split: Option<SplitChild>,
     pub(super) absorbed: Option<AbsorbedReplica>,
     pub(super) unreadable: Option<MachineError>,
+    /// Finds repeated writes.
+    pub(super) authors: Authors,
 }
 
 /// The result of the entries applied since the last batch.
@@ -124,6 +127,7 @@ impl<'e> Applier<'e> {
             rolling_hashes: Vec::new(),
             changed: Vec::new(),
             gaps: Gaps::default(),
+            authors: Authors::default(),
             replaced: Size::default(),
             split: None,
             absorbed: None,

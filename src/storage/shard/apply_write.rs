@@ -348,7 +348,7 @@ impl Applier<'_> {
     /// The outcome of an earlier attempt of this request, or `TooLateToKnow` if that outcome may have been
     /// collected. `None`: the request was not applied before.
     pub(super) fn previous_outcome(
-        &self,
+        &mut self,
         id: RequestId,
         first_key: &Key,
         first: Option<&Current<'_>>,
@@ -368,17 +368,10 @@ impl Applier<'_> {
         }
 
         // Without a stored outcome, a version at the first key shows that the request was applied.
-        let search_above = requested_at.max(horizon);
-        let newest = first.and_then(Current::header);
-        if let Some(newest) = newest
-            && newest.author.timestamp > search_above
-        {
-            let made = if newest.author.request == id {
-                Some(newest)
-            } else {
-                let slot = self.slot(first_key)?;
-                read::made_by(&self.overlay, slot, first_key, id, search_above)?
-            };
+        if let Some(newest) = first.and_then(Current::header) {
+            let location = (self.slot(first_key)?, first_key);
+            let made =
+                self.authors.made_by(&self.overlay, location, newest, id, requested_at.max(horizon))?;
             if let Some(made) = made {
                 return Ok(Some(done(made.author.timestamp, u32::from(made.is_tombstone()))));
             }

@@ -45,6 +45,6 @@ mod tests {
         let copy = CopyProgress::new(ShardId(1), NodeId(4), 5 << 30);
         let took = Duration::from_secs(10);
         assert_eq!(text(copy.after(0, took)), "copied 0 B of 5.00 GiB");
-        assert_eq!(text(copy.after(1 << 30, took)), "copied 1.00 GiB of 5.00 GiB, 40 s left");
+        assert_eq!(text(copy.after(1 << 30, took)), "copied 1.00 GiB of 5.00 GiB, 40s left");
     }
 }
