@@ -10,10 +10,11 @@ use tokio::time::{Instant, sleep};
 
 use super::buyers::{STOCK, balance, buy_with_bounds};
 use crate::Failed;
-use crate::stores::cluster::{CHANGE_MAX, Cluster, timed};
+use crate::stores::cluster::{Cluster, timed};
 
 /// The time between two faults.
 const CALM: Duration = Duration::from_secs(1);
+const MOVE_MAX: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(cluster: &mut Cluster, buyers: usize, items: i64) -> Result<(), Failed> {
     // Every second buyer runs out of money early.
@@ -92,14 +93,16 @@ async fn disturb(cluster: &mut Cluster) -> Result<i64, Failed> {
     println!("stock after a split: {}", stock(&kv).await?);
 
     cluster.join(1).await?;
-    let shards = admin.shards(CALM).await?.into_iter().map(|view| view.shard);
-    let hot = shards
-        .into_iter()
-        .find(|shard| shard.range.contains(STOCK.as_bytes()))
-        .ok_or("the stock has no shard")?;
-    admin.add_replica(hot.id, NodeId(4), Some(CHANGE_MAX)).await?;
-    admin.transfer_leader(hot.id.group(), Some(NodeId(4)), Some(CHANGE_MAX)).await?;
-    admin.remove_replica(hot.id, hot.replicas[0].id, Some(CHANGE_MAX)).await?;
+    let (old, new) = (NodeId(1), NodeId(4));
+    let shards = cluster.overview().await?.shards.into_iter().map(|view| view.shard);
+    let mut hot = shards.filter(|shard| shard.range.contains(STOCK.as_bytes()));
+    let hot = hot.next().ok_or("the stock has no shard")?;
+    println!("stock after a join: {}", stock(&kv).await?);
+
+    admin.add_replica(hot.id, new, Some(MOVE_MAX)).await?;
+    println!("stock after a copy: {}", stock(&kv).await?);
+    let removed = hot.replica_on(old).ok_or("the first node has no replica")?;
+    admin.remove_replica(hot.id, removed.id, Some(MOVE_MAX)).await?;
     stock(&kv).await
 }
 
