@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::{join, join_all, try_join_all};
 use quorate::client::kv::{ReadOptions, ScanOptions, WriteOptions};
 use quorate::client::{Admin, Kv};
-use quorate::types::{Key, KeyRange, NodeId, number};
+use quorate::types::{Key, KeyRange, number};
 use tokio::time::{Instant, sleep};
 
 use super::buyers::{STOCK, balance, buy_with_bounds};
@@ -93,7 +93,8 @@ async fn disturb(cluster: &mut Cluster) -> Result<i64, Failed> {
     println!("stock after a split: {}", stock(&kv).await?);
 
     cluster.join(1).await?;
-    let (old, new) = (NodeId(1), NodeId(4));
+    let old = cluster.status(0).await?.member.id;
+    let new = cluster.status(3).await?.member.id;
     let shards = cluster.overview().await?.shards.into_iter().map(|view| view.shard);
     let mut hot = shards.filter(|shard| shard.range.contains(STOCK.as_bytes()));
     let hot = hot.next().ok_or("the stock has no shard")?;
