@@ -7,7 +7,7 @@
 //! it would beat the head of that line. A crowd that starts at once has had no conflict yet, so the second commit that
 //! contests a subject opens its line.
 //!
-//! A turn ends after [`TURN_MAX`], so that a function which blocks, or starts another transaction, stops nobody for ever. No
+//! A turn ends after [`TURN_MAX`], so a function that blocks or starts another transaction cannot stall the line. No
 //! result depends on the lines: the conditions of the commit keep transactions apart.
 
 use std::collections::BTreeMap;
