@@ -134,6 +134,10 @@ impl Tables for SteppedEngine {
         self.steps.run_step(|| self.engine.write_run(pairs)).ok_or_else(ended_error)?
     }
 
+    fn is_unused(&self, span: &KeySpan) -> Result<bool, EngineError> {
+        self.steps.run_read(|| self.engine.is_unused(span)).ok_or_else(ended_error)?
+    }
+
     fn has_table_in(&self, spans: &[KeySpan]) -> bool {
         self.engine.has_table_in(spans)
     }

@@ -114,6 +114,10 @@ impl Tables for MemoryEngine {
         Ok(())
     }
 
+    fn is_unused(&self, (start, end): &KeySpan) -> Result<bool, EngineError> {
+        Ok(self.scan(start, end, false).next().is_none())
+    }
+
     fn has_table_in(&self, spans: &[KeySpan]) -> bool {
         spans.iter().any(|span| !keys_of_table(&self.read().durable, span).is_empty())
     }

@@ -177,6 +177,10 @@ pub trait Tables {
     /// After [`EngineError::NoSpace`], none of them is stored, and the engine continues to work.
     fn write_run(&self, pairs: Vec<Pair>) -> Result<(), EngineError>;
 
+    /// Whether the span surely has no pair. Unlike a scan, this does not walk over removed keys: it returns false at the first
+    /// one. So it costs as much as a few gets. The caller must not change keys of the span meanwhile.
+    fn is_unused(&self, span: &KeySpan) -> Result<bool, EngineError>;
+
     /// Whether a table has only keys of one of these spans.
     fn has_table_in(&self, spans: &[KeySpan]) -> bool;
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::iter::Peekable;
 use std::ops::Bound;
 
-use crate::engine::{Batch, Change, EndedRange, Engine, EngineError, Pair};
+use crate::engine::{Batch, Change, EndedRange, Engine, EngineError, KeySpan, Pair};
 
 /// Read access to an engine, or to an engine with an overlay.
 pub trait View {
@@ -113,6 +113,16 @@ impl<'a> Overlay<'a> {
     /// Whether there are no changes.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
+    }
+
+    /// Whether the span surely has no pair. See [`crate::engine::Tables::is_unused`].
+    pub fn is_unused(&self, span: &KeySpan) -> Result<bool, EngineError> {
+        let Some(tables) = self.engine.tables() else {
+            return Ok(false);
+        };
+
+        let (start, end) = span;
+        Ok(self.changes_between(start, end).next().is_none() && tables.is_unused(span)?)
     }
 
     fn changes_between(&self, start: &[u8], end: &[u8]) -> impl DoubleEndedIterator<Item = Change> + use<'_> {

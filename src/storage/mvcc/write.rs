@@ -31,6 +31,11 @@ impl<'k> Current<'k> {
         Ok(Current { slot, key, location, newest })
     }
 
+    /// A key that is known to have no version.
+    pub fn absent(slot: Slot, key: &'k [u8]) -> Current<'k> {
+        Current { slot, key, location: layout::newest(slot, key), newest: None }
+    }
+
     /// A key whose newest version was found by a scan at `location`.
     pub fn found(
         slot: Slot,

@@ -32,12 +32,16 @@ use crate::mvcc::write::Current;
 use crate::mvcc::{Author, read};
 use crate::shard::apply::Applier;
 use crate::shard::recent::NewVersion;
+use crate::shard::row::SlotRange;
 
 const OUTCOME_FORMAT: u8 = 1;
 
 /// Bytes that one DeleteRange may delete before it returns a resume key. An entry is one batch, and a batch
 /// holds the engine's lock.
 const DELETE_RANGE_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// For fewer keys, gets are cheaper than a look into each table.
+const NEW_KEYS_MIN: usize = 64;
 
 impl Applier<'_> {
     /// Skips a write that finds an undecodable record. Neither this replica nor its node stops.
@@ -97,13 +101,38 @@ impl Applier<'_> {
             return Ok(WriteOutcome::Blocked);
         }
 
-        let mut known = KnownVersions::from([(first_key, first)]);
+        let mut known =
+            if first.header().is_none() { self.new_keys(operations)? } else { KnownVersions::new() };
+        known.insert(first_key, first);
+
         let numbered = (0..).zip(conditions);
         if let Some(failed) = self.failed_condition(numbered, operations, timestamp, &mut known)? {
             return self.store_outcome(id, first_key, timestamp, failed.into());
         }
 
         self.apply_operations(id, timestamp, operations, known, ChangesElsewhere::default())
+    }
+
+    /// All keys of a large write if the shard has no record from the lowest to the highest, as in a restore or an import.
+    /// Otherwise none. This saves a read for each key, and changes no result.
+    fn new_keys<'k>(&self, operations: &'k [Mutation]) -> Result<KnownVersions<'k>, MachineError> {
+        if operations.len() < NEW_KEYS_MIN {
+            return Ok(KnownVersions::new());
+        }
+
+        let keys = || operations.iter().map(Mutation::key);
+        let lowest = keys().min().expect("there are operations");
+        let highest = keys().max().expect("there are operations");
+        let range = KeyRange { start: lowest.clone(), end: KeyRange::of_key(highest).end };
+        let slot_ranges = self.row.slot_ranges_in(&range);
+        let [SlotRange { slot, .. }] = slot_ranges[..] else {
+            return Ok(KnownVersions::new());
+        };
+
+        if !self.overlay.is_unused(&layout::family(slot, Family::Newest, &range))? {
+            return Ok(KnownVersions::new());
+        }
+        Ok(keys().map(|key| (key, Current::absent(slot, key))).collect())
     }
 
     /// Answers a write that has no operations.

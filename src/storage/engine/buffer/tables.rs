@@ -3,6 +3,7 @@
 use quorate_base::injected::is_injected;
 
 use crate::engine::buffer::BufferedEngine;
+use crate::engine::buffer::layer::{Changes, Range};
 use crate::engine::buffer::opening::record;
 use crate::engine::{EngineError, KeySpan, Pair, RunSizes, TableDrop, Tables};
 
@@ -20,6 +21,15 @@ impl Tables for BufferedEngine {
     fn write_run(&self, pairs: Vec<Pair>) -> Result<(), EngineError> {
         self.check()?;
         self.tables_below().write_run(pairs)
+    }
+
+    fn is_unused(&self, span: &KeySpan) -> Result<bool, EngineError> {
+        self.check()?;
+
+        // Start with the layers, because a layer can be inserted and removed at any time.
+        let (start, end) = span;
+        let changes = Changes::of(self.layers().newest_first(), Range::between(start, end, false));
+        Ok(changes.is_empty() && self.tables_below().is_unused(span)?)
     }
 
     fn has_table_in(&self, spans: &[KeySpan]) -> bool {

@@ -1,11 +1,11 @@
-//! Adds sorted runs to the tree as tables, and drops the tables inside of spans of keys.
+//! Adds sorted runs to the tree as tables, drops the tables inside of spans of keys, and finds spans without records.
 //!
 //! A full disk ends only the run or the drop. Compactions treat the new tables like those of flushes.
 
 use std::thread;
 use std::time::Duration;
 
-use lsm_tree::{AbstractTree as _, Table};
+use lsm_tree::{AbstractTree as _, InternalValue, KeyRange, Table};
 
 use quorate_base::env::sync::Locked as _;
 use quorate_base::injected::is_injected;
@@ -40,6 +40,11 @@ impl Tables for FjallEngine {
         let written = self.shared.write_run(pairs);
         self.wake_compactor();
         written
+    }
+
+    fn is_unused(&self, span: &KeySpan) -> Result<bool, EngineError> {
+        self.shared.check()?;
+        self.shared.is_unused(span).map_err(|error| self.shared.failed("scan", error))
     }
 
     fn has_table_in(&self, spans: &[KeySpan]) -> bool {
@@ -102,6 +107,31 @@ impl Shared {
             self.flush_sealed(self.seal(&numbers, reserve)?, reserve)?;
         }
         Ok(ingestion.finish())
+    }
+
+    /// Looks in the order in which a flush moves records, so that none can pass unseen.
+    fn is_unused(&self, (start, end): &KeySpan) -> lsm_tree::Result<bool> {
+        let memtable = self.tree.active_memtable();
+        let lowest = InternalValue::new_tombstone(&start[..], NEWEST).key;
+        let next = memtable.items.range(lowest..).next();
+        if next.is_some_and(|record| record.key().user_key[..] < end[..]) {
+            return Ok(false);
+        }
+
+        // The library does not show the records of a flush in progress.
+        if self.tree.sealed_memtable_count() > 0 {
+            return Ok(false);
+        }
+
+        let list = self.tree.current_version();
+        let keys = KeyRange::new((start[..].into(), end[..].into()));
+        let runs = list.iter_levels().flat_map(|level| level.iter());
+        for table in runs.flat_map(|run| run.get_overlapping(&keys)) {
+            if table.range(keys.min().clone()..keys.max().clone()).next().transpose()?.is_some() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     fn has_table_in(&self, (start, end): &KeySpan) -> bool {

@@ -58,6 +58,28 @@ fn the_newest_flushed_values_survive_merges_and_restarts() {
 }
 
 #[test]
+fn a_span_is_used_wherever_its_record_is() {
+    let home = tempfile::tempdir().unwrap();
+    let engine = open(home.path()).unwrap();
+    let spans = [(vec![1, 0], vec![5]), (vec![5], vec![5, 0]), (vec![5, 0], vec![9])];
+    let unused = || spans.each_ref().map(|span| engine.is_unused(span).unwrap());
+
+    engine.write(Batch { changes: [1, 5, 9].map(|key| (vec![key], Some(vec![key]))).into() }).unwrap();
+    assert_eq!(unused(), [true, false, true], "in the memtable");
+
+    let mut reserve = engine.shared.reserve.locked();
+    let sealed_bytes = engine.shared.seal(&engine.shared.numbers.locked(), &reserve).unwrap();
+    assert_eq!(unused(), [false; 3], "during a flush");
+
+    engine.shared.flush_sealed(sealed_bytes, &mut reserve).unwrap();
+    drop(reserve);
+    assert_eq!(unused(), [true, false, true], "in a table");
+
+    engine.write(Batch { changes: vec![(vec![3], None)] }).unwrap();
+    assert_eq!(unused(), [false, false, true], "a removal is not skipped");
+}
+
+#[test]
 fn the_space_of_deleted_keys_is_returned() {
     let home = tempfile::tempdir().unwrap();
     let engine = open(home.path()).unwrap();

@@ -190,6 +190,30 @@ fn a_reader_of_changes_gets_the_copied_keys() {
 }
 
 #[test]
+fn a_large_write_of_mostly_new_keys_finds_the_one_that_exists() {
+    let node = Node::new();
+    let mut machines = [node.machine(), seeded(memory())];
+    let mut leaders = [Leader::new(), Leader::new()];
+    let mut put_on_both = |numbers: std::ops::Range<usize>| {
+        for (machine, leader) in machines.iter_mut().zip(&mut leaders) {
+            put(machine, leader, numbers.clone());
+        }
+        assert_eq!(machines[0].reader().row().size, machines[1].reader().row().size, "after {numbers:?}");
+    };
+
+    // The key is the last one of the write, and in the buffer.
+    put_on_both(99..100);
+    put_on_both(0..100);
+
+    // A load empties the buffer, so the key is in fjall.
+    put_on_both(150..151);
+    put_on_both(1_000..20_000);
+    node.engine.flush().unwrap();
+    while node.engine.work_off().unwrap() != Backlog::Nothing {}
+    put_on_both(100..200);
+}
+
+#[test]
 fn records_out_of_order_end_the_copy() {
     let node = Node::new();
     let slot = node.slots.fresh().unwrap().slot();
@@ -317,6 +341,10 @@ impl Tables for SlowDrops {
 
     fn write_run(&self, pairs: Vec<Pair>) -> Result<(), EngineError> {
         self.engine.write_run(pairs)
+    }
+
+    fn is_unused(&self, span: &KeySpan) -> Result<bool, EngineError> {
+        self.engine.is_unused(span)
     }
 
     fn has_table_in(&self, spans: &[KeySpan]) -> bool {
