@@ -10,6 +10,9 @@
 //!
 //! `machine.rs` then takes the changes and writes them to the engine as one batch.
 //!
+//! The *floors* are the timestamps below which old versions and outcomes may be collected (`mvcc/mod.rs`). The *ceiling*
+//! is the time of the last recovery from a lost majority (`row.rs`).
+//!
 //! The result depends only on the row, the keys above the floors and the entry. Versions below the floors
 //! have no influence, because replicas collect them at different times.
 //!
@@ -282,16 +285,15 @@ impl<'e> Applier<'e> {
         }
     }
 
-    /// Whether the command's timestamps are not above those already used or closed.
+    /// Whether the command's timestamps are not above those already used, or not above the ceiling.
     pub(super) fn is_stale(&self, command: &Command, term: u64) -> bool {
         let header = command.header;
         let is_used = header.timestamp <= self.row.last_timestamp;
 
-        // A new leader must write above the ceiling, because previous leaders may have closed timestamps up
-        // to it.
+        // A new leader must write above the ceiling, because clients can have seen lost versions up to it.
         let is_new_leader = term > self.row.ceiling_term;
-        let is_closed = header.timestamp <= self.row.ceiling;
-        is_used || (is_new_leader && is_closed)
+        let is_below_ceiling = header.timestamp <= self.row.ceiling;
+        is_used || (is_new_leader && is_below_ceiling)
     }
 
     /// Records the command's timestamps as used.
@@ -361,7 +363,7 @@ impl<'e> Applier<'e> {
     }
 }
 
-/// Rejects a command whose timestamps were already used or closed.
+/// Rejects a command whose timestamps are stale.
 fn answer_to_stale(body: &Body) -> Answer {
     match body {
         Body::Writes(writes) => answer_all(writes, WriteOutcome::StaleTimestamp),

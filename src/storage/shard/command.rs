@@ -27,7 +27,7 @@ pub mod kind {
     pub const COUNTING_WRITES: u8 = 4;
     /// The same for steps of writes to several shards.
     pub const COUNTING_STEPS: u8 = 5;
-    /// Reserved: raises the ceiling of closed timestamps without a write.
+    /// Reserved. No release has proposed this kind.
     pub const RAISE_CEILING: u8 = 6;
     pub const SPLIT: u8 = 7;
     /// Merge: prepares the left shard.
@@ -68,7 +68,7 @@ pub struct Header {
     /// The timestamp of the first write. The leader reserves one timestamp for each write, and one for a
     /// split or merge step. Rises along the log.
     pub timestamp: Timestamp,
-    /// The leader closes no timestamp above the ceiling. `ZERO` leaves the ceiling unchanged.
+    /// Raises `Row::ceiling`. Part of the format, but leaders always propose `ZERO`, which leaves it unchanged.
     pub ceiling: Timestamp,
     /// The epoch against which the leader checked the writes, or for which the split or merge was planned.
     pub epoch: Epoch,

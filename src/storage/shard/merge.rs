@@ -220,7 +220,7 @@ pub(crate) fn check_absorb(
         )));
     }
 
-    // Leaders of the right shard may have closed timestamps up to `above`.
+    // The versions of the right keys must rise, and clients may have seen timestamps up to `above`.
     if timestamp <= absorb.above {
         return Err(Box::new(MergeOutcome::StaleTimestamp));
     }

@@ -45,8 +45,7 @@ pub struct Absorb {
     pub right: ShardDescriptor,
     /// The position of the freeze in the right shard's log.
     pub frozen: Position,
-    /// Leaders of the right shard may have used or closed timestamps up to this one. The left shard must
-    /// write above it.
+    /// The last timestamp of the right shard, or its ceiling if that is higher. The left shard must write above it.
     pub above: Timestamp,
 }
 

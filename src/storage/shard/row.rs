@@ -31,8 +31,8 @@ pub struct Row {
     pub slot_ranges: Vec<SlotRange>,
     /// Versions and outcomes below these timestamps may have been collected.
     pub floors: Floors,
-    /// No leader has closed a timestamp above the ceiling. Versions below it can have been lost with a majority
-    /// (`takeover.rs`).
+    /// The time of the last recovery from a lost majority (`takeover.rs`), or `ZERO`. Clients can have seen versions up to it
+    /// that were lost, so all later versions are above it.
     pub ceiling: Timestamp,
     /// The term of the last leader that wrote. A later leader writes above the ceiling.
     pub ceiling_term: u64,

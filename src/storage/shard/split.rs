@@ -108,8 +108,7 @@ fn row_of_child(
             membership_position: Some(FIRST),
             membership: members.encode(),
         },
-        // No leader of the new shard has written yet. The first one writes above the ceiling, up to which
-        // leaders of the parent may have closed timestamps.
+        // No leader of the new shard has written yet. The first one writes above the ceiling of the parent.
         ceiling_term: 0,
         last_timestamp: parent.last_timestamp,
         last_outcome: parent.last_outcome,

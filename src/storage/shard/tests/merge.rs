@@ -51,7 +51,7 @@ impl Run {
         }
     }
 
-    /// The ceiling is above the last timestamp, as if the leader had closed timestamps without writing.
+    /// The ceiling is above the last timestamp, so that a merge must respect both.
     pub(super) fn freeze(&mut self, right: ReplicaId, attempt: MergeAttempt) -> Absorb {
         let header = Header { ceiling: self.leader.last.plus(9), ..self.header() };
         let body = Body::Merge(MergeStep::Freeze(attempt));
