@@ -1,10 +1,12 @@
 //! Sends a request to one node after another, with the same id, until there is a final result or the deadline
-//! has passed. This file has the loop, and [`retry`] decides whether and when it continues. `routing.rs` selects the
-//! node, and `attempt.rs` calls it. `search_driver.rs` replaces a silent node. `members.rs` and `one_cluster.rs` handle a cluster that changes or is replaced.
+//! has passed. This file has the loop. `retries.rs` keeps its state, and [`retry`] decides whether and when it continues.
+//! `routing.rs` selects the node, and `attempt.rs` calls it. `search_driver.rs` replaces a silent node. `members.rs` and
+//! `one_cluster.rs` handle a cluster that changes or is replaced.
 
 mod attempt;
 mod members;
 mod one_cluster;
+mod retries;
 mod routing;
 mod search_driver;
 
@@ -18,21 +20,18 @@ use quorate_api::wire::request::{Audience, Channel, Request, Response, TypedRequ
 use quorate_base::env::sync::Locked;
 use quorate_base::types::{ClusterId, KeyRange, RequestId};
 
-use crate::attempts::Attempts;
 use crate::ids::RequestIds;
-use crate::patience::{Patience, is_silence};
+use crate::patience::is_silence;
 use crate::permits::Permits;
 use crate::probes::{Probe, Probes};
 use crate::retry;
 use crate::retry::{AttemptState, Next};
 use crate::routes::Routes;
+use attempt::AttemptOutcome;
 use members::MemberFollower;
+use retries::{FailedAttempt, Retries};
 use routing::{Lookups, RouteSource, is_about_placement};
 use search_driver::LastSearch;
-
-/// Attempts for which a rejected request id is replaced. A rejection contains the cluster's time, so the next
-/// id is usually right. But leaders whose clocks differ by hours could reject the ids alternately.
-const ATTEMPTS_FOR_TIME_MAX: u32 = 8;
 
 /// Options for all requests of a client.
 #[derive(Debug, Clone)]
@@ -193,119 +192,105 @@ impl Sender {
     ) -> Result<Response> {
         let deadline = deadline.unwrap_or(self.options.deadline);
         let began = Instant::now();
-        let mut end = began + deadline;
 
         self.follow_members();
-        self.refresh_routes(end).await;
-        let is_about_placement = is_about_placement(&request);
-        let (mut address, mut probe) = self.begin(&request, end).await?;
+        self.refresh_routes(began + deadline).await;
+        let (mut address, mut probe) = self.begin(&request, began + deadline).await?;
 
-        let mut attempts = 0;
-        let mut overloads = 0;
-        let mut tried_since_wait = 0;
-        let mut may_be_applied = false;
-        let mut previous_error = None;
-        let mut first_failure = None;
-        let mut failures = Attempts::new(deadline);
-        let mut patience = Patience::new(self.options.attempt, &request);
+        let mut retries = Retries::new(&request, deadline, self.options.attempt);
         loop {
-            attempts += 1;
-            tried_since_wait += 1;
-            let write_id = request.write_id();
-            let outcome = self.attempt_with_permit(address, &request, patience.limit(), end).await;
-            let outcome = outcome.map_err(|error| match write_id {
-                Some(id) => retry::final_error(error, id, may_be_applied),
-                None => error,
-            })?;
-            address = outcome.address;
-
-            let error = match outcome.answer {
+            let failed = match self.attempt_next(address, &request, &retries, began).await? {
                 Ok(response) => {
-                    self.record_response(&address, &request, &response);
                     if let Some(probe) = probe {
                         probe.succeed();
                     }
                     return Ok(response);
                 }
-                Err(error) => error,
+                Err(failed) => failed,
             };
+            retries.note_failure(&failed);
 
-            self.record_error(&address, &error, write_id);
-            // This error comes from the leader of placement, so it is final.
-            if is_about_placement && matches!(error, Error::NotFound { .. }) {
-                return Err(error);
-            }
-            may_be_applied |= retry::may_have_happened(&error);
-            failures.note(&address, &error);
-
-            // A new id is safe only if no attempt can have been applied. Otherwise the write could be applied twice.
-            let may_replace = !may_be_applied && attempts - overloads < ATTEMPTS_FOR_TIME_MAX;
-            if may_replace
-                && let Some(new_id) = new_id.as_deref_mut()
-                && let Some(id) = retry::replacement(&error, *new_id)
+            if let Some(new_id) = new_id.as_deref_mut()
+                && let Some(id) = retries.replacement(&failed.error, *new_id)
             {
                 *new_id = id;
                 request.set_write_id(id);
+                address = failed.address;
                 continue;
             }
 
-            let found = if is_silence(&address, &error, outcome.took) {
-                Box::pin(self.replace_silent(&address, Instant::now() - outcome.took, end, &mut failures))
-                    .await
-            } else {
-                None
-            };
-
-            let retries_end =
-                self.retries_end(&request, *first_failure.get_or_insert_with(Instant::now), end);
+            let found = self.search_if_silent(&failed, &mut retries, began).await;
             let address_count = self.with_routes(|routes| routes.count());
-            patience.note(&address, &error, outcome.took, address_count);
-            let state = AttemptState {
-                attempts,
-                untried: tried_since_wait < address_count,
-                left: retries_end.saturating_duration_since(Instant::now()),
-                jitter: self.ids.jitter(),
-            };
+            let state = retries.prepare_next(&failed, began.elapsed(), address_count, self.ids.jitter());
 
             if self.outlasts_overload
-                && let Some(wait) = retry::overload_wait(&error, state, began.elapsed())
+                && let Some(wait) = retry::overload_wait(&failed.error, state, began.elapsed())
             {
                 sleep(wait).await;
-                end = Instant::now() + deadline;
-                overloads += 1;
-                tried_since_wait = 0;
+                retries.restart(began.elapsed());
+                address = failed.address;
                 continue;
             }
 
-            let Next::Again { target, after } =
-                self.next_attempt((&address, &request, &error), state, retries_end, &mut probe).await
-            else {
-                return Err(failures.explain(match write_id {
-                    Some(id) => retry::final_error(error, id, may_be_applied),
-                    None => retry::final_error_of_read(error, previous_error),
-                }));
+            let next = self.decide(&failed, &request, state, began + retries.retries_end(), &mut probe).await;
+            let Next::Again { target, after } = next else {
+                return Err(retries.into_error(failed.error, request.write_id()));
             };
-            previous_error = Some(error);
 
+            retries.note_retry(failed.error, after);
             if !after.is_zero() {
                 sleep(after).await;
-                tried_since_wait = 0;
             }
             address = match found {
                 Some(found) => found,
-                None => self.resolve(target, &address, &request).await,
+                None => self.resolve(target, &failed.address, &request).await,
             };
         }
     }
 
-    /// When a request is no longer repeated. The long wait of a watch does not count as time for retries, since the watch must
-    /// learn of an outage. It repeats the request itself.
-    fn retries_end(&self, request: &Request, first_failure: Instant, end: Instant) -> Instant {
-        if request.wait() > self.options.attempt {
-            end.min(first_failure + self.options.attempt)
-        } else {
-            end
+    /// Makes an attempt, and updates the routes from its answer. The outer error ends the request.
+    async fn attempt_next(
+        &self,
+        address: String,
+        request: &Request,
+        retries: &Retries,
+        began: Instant,
+    ) -> Result<Result<Response, FailedAttempt>> {
+        let end = began + retries.end();
+        let outcome = self.attempt_with_permit(address, request, retries.attempt_limit(), end).await;
+        let AttemptOutcome { address, answer, took } =
+            outcome.map_err(|error| retries.error_before_attempt(error, request.write_id()))?;
+
+        let error = match answer {
+            Ok(response) => {
+                self.record_response(&address, request, &response);
+                return Ok(Ok(response));
+            }
+            Err(error) => error,
+        };
+        self.record_error(&address, &error, request.write_id());
+
+        // This error comes from the leader of placement, so it is final.
+        if is_about_placement(request) && matches!(error, Error::NotFound { .. }) {
+            return Err(error);
         }
+        Ok(Err(FailedAttempt { address, error, took }))
+    }
+
+    /// The address of a node that answers, if the attempt has met a silent one.
+    async fn search_if_silent(
+        &self,
+        failed: &FailedAttempt,
+        retries: &mut Retries,
+        began: Instant,
+    ) -> Option<String> {
+        if !is_silence(&failed.address, &failed.error, failed.took) {
+            return None;
+        }
+
+        let silent_since = Instant::now() - failed.took;
+        let end = began + retries.end();
+        Box::pin(self.replace_silent(&failed.address, silent_since, end, &mut retries.tried)).await
     }
 
     /// The address for the first attempt. If many similar requests were refused and wait in a line, this request joins
@@ -322,9 +307,10 @@ impl Sender {
 
     /// Decides about the next attempt. If the node has asked for a long wait, only probes retry: the request becomes
     /// one, or waits in the line until it can.
-    async fn next_attempt(
+    async fn decide(
         &self,
-        (address, request, error): (&str, &Request, &Error),
+        FailedAttempt { address, error, .. }: &FailedAttempt,
+        request: &Request,
         mut state: AttemptState,
         end: Instant,
         probe: &mut Option<Probe>,

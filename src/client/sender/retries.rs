@@ -1,0 +1,149 @@
+//! What the failed attempts of one request have shown, and what follows for the next one. Pure: times are ages of the request.
+
+use std::time::Duration;
+
+use quorate_api::error::Error;
+use quorate_api::wire::request::Request;
+use quorate_base::types::RequestId;
+
+use crate::attempts::Attempts;
+use crate::patience::Patience;
+use crate::retry::{self, AttemptState};
+
+/// Attempts for which a rejected request id is replaced. A rejection contains the cluster's time, so the next
+/// id is usually right. But leaders whose clocks differ by hours could reject the ids alternately.
+const ATTEMPTS_FOR_TIME_MAX: u32 = 8;
+
+/// The failed attempts of one request.
+pub(super) struct Retries {
+    deadline: Duration,
+    /// The age at which the request ends.
+    end: Duration,
+    /// For a watch: how long it is repeated after its first failure. It must learn of an outage, and then repeats the
+    /// request itself.
+    outage_max: Option<Duration>,
+    /// The age at the first failure.
+    first_failure: Option<Duration>,
+    attempts: u32,
+    /// The attempts after which the deadline began again.
+    overloads: u32,
+    tried_since_wait: usize,
+    may_be_applied: bool,
+    previous_error: Option<Error>,
+    patience: Patience,
+    /// The nodes that were tried, for the final error.
+    pub(super) tried: Attempts,
+}
+
+/// An attempt that has failed.
+pub(super) struct FailedAttempt {
+    pub(super) address: String,
+    pub(super) error: Error,
+    pub(super) took: Duration,
+}
+
+impl Retries {
+    /// `attempt` is the time for the first attempt of a small request.
+    pub(super) fn new(request: &Request, deadline: Duration, attempt: Duration) -> Retries {
+        let is_watch = request.wait() > attempt;
+        Retries {
+            deadline,
+            end: deadline,
+            outage_max: if is_watch { Some(attempt) } else { None },
+            first_failure: None,
+            attempts: 0,
+            overloads: 0,
+            tried_since_wait: 0,
+            may_be_applied: false,
+            previous_error: None,
+            patience: Patience::new(attempt, request),
+            tried: Attempts::new(deadline),
+        }
+    }
+
+    /// The age at which the request ends.
+    pub(super) fn end(&self) -> Duration {
+        self.end
+    }
+
+    /// The age from which the request is no longer repeated.
+    pub(super) fn retries_end(&self) -> Duration {
+        match (self.first_failure, self.outage_max) {
+            (Some(first_failure), Some(outage_max)) => self.end.min(first_failure + outage_max),
+            _ => self.end,
+        }
+    }
+
+    /// The time limit of the next attempt.
+    pub(super) fn attempt_limit(&self) -> Duration {
+        self.patience.limit()
+    }
+
+    pub(super) fn note_failure(&mut self, failed: &FailedAttempt) {
+        self.attempts += 1;
+        self.tried_since_wait += 1;
+        self.may_be_applied |= retry::may_have_happened(&failed.error);
+        self.tried.note(&failed.address, &failed.error);
+    }
+
+    /// Another id for a write that was rejected for the time in its id. There is none if an attempt can have been applied,
+    /// since the write could then be applied twice.
+    pub(super) fn replacement(&self, error: &Error, id: RequestId) -> Option<RequestId> {
+        if self.may_be_applied || self.attempts - self.overloads >= ATTEMPTS_FOR_TIME_MAX {
+            return None;
+        }
+        retry::replacement(error, id)
+    }
+
+    /// Adapts the time limit of the next attempt, and returns what [`retry`] needs for its decision. The client knows
+    /// `address_count` addresses.
+    pub(super) fn prepare_next(
+        &mut self,
+        failed: &FailedAttempt,
+        age: Duration,
+        address_count: usize,
+        jitter: f64,
+    ) -> AttemptState {
+        self.first_failure.get_or_insert(age);
+        self.patience.note(&failed.address, &failed.error, failed.took, address_count);
+
+        AttemptState {
+            attempts: self.attempts,
+            untried: self.tried_since_wait < address_count,
+            left: self.retries_end().saturating_sub(age),
+            jitter,
+        }
+    }
+
+    /// The request has waited for an overload to end, and gets its whole deadline again.
+    pub(super) fn restart(&mut self, age: Duration) {
+        self.end = age + self.deadline;
+        self.overloads += 1;
+        self.tried_since_wait = 0;
+    }
+
+    /// The request is repeated after this error and this wait.
+    pub(super) fn note_retry(&mut self, error: Error, wait: Duration) {
+        self.previous_error = Some(error);
+        if !wait.is_zero() {
+            self.tried_since_wait = 0;
+        }
+    }
+
+    /// The error for the caller if the next attempt cannot be sent.
+    pub(super) fn error_before_attempt(&self, error: Error, write_id: Option<RequestId>) -> Error {
+        match write_id {
+            Some(id) => retry::final_error(error, id, self.may_be_applied),
+            None => error,
+        }
+    }
+
+    /// The error for the caller after the last attempt.
+    pub(super) fn into_error(self, error: Error, write_id: Option<RequestId>) -> Error {
+        let error = match write_id {
+            Some(id) => retry::final_error(error, id, self.may_be_applied),
+            None => retry::final_error_of_read(error, self.previous_error),
+        };
+        self.tried.explain(error)
+    }
+}
