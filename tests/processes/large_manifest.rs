@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used)]
 
 use quorate::backup::catalog::{self, Scope};
+use quorate::backup::choice::{self, Wanted, WantedKeys};
 use quorate::backup::manifest::{FORMAT, FileEntry, MANIFEST, Manifest};
-use quorate::backup::reader::{self, Wanted, WantedKeys};
 use quorate::backup::store::Store;
 use quorate::types::{ClusterId, Key, KeyRange, Timestamp};
 
@@ -68,7 +68,7 @@ async fn a_backup_with_250_000_files_is_written_listed_and_opened() {
 
     let folders = store.folders(&Scope::default()).await.unwrap();
     let wanted = Wanted { cluster: None, name: None, at: None, keys: WantedKeys::Range(KeyRange::ALL) };
-    let chain = reader::open(&store, &folders, &wanted, &|warning| panic!("{warning}")).await.unwrap();
+    let chain = choice::open(&store, &folders, &wanted, &|warning| panic!("{warning}")).await.unwrap();
     assert!(chain.last().manifest == manifest && chain.last().has_files(&store).await.unwrap());
     assert_eq!(chain.files(&KeyRange::ALL).parts.len(), FILES);
 }

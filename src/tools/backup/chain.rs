@@ -42,16 +42,21 @@ pub struct Chain {
     pub at: Timestamp,
 }
 
-pub type FileOf<'a> = (&'a Backup, &'a FileEntry);
-/// The number of a backup in its chain, and the name of its file.
-type FileName<'a> = (usize, &'a str);
+/// A data file of a backup. A *full* file has all keys of its range at one timestamp. Any other has the changes in a span of
+/// time.
+#[derive(Debug, Clone, Copy)]
+pub struct DataFile<'a> {
+    pub backup: &'a Backup,
+    /// What the manifest says about the file.
+    pub entry: &'a FileEntry,
+}
 
 /// A range of keys, with the full file that has them all.
 #[derive(Debug, Clone)]
 pub struct Part<'a> {
     pub range: KeyRange,
     /// The newest full file.
-    pub full: FileOf<'a>,
+    pub full: DataFile<'a>,
 }
 
 /// The files that have the keys of a range.
@@ -60,30 +65,39 @@ pub struct Files<'a> {
     /// The parts in the order of their keys.
     pub parts: Vec<Part<'a>>,
     /// The changes that were made to them since their full files.
-    pub changes: Vec<FileOf<'a>>,
+    pub changes: Vec<DataFile<'a>>,
 }
 
 impl<'a> Files<'a> {
     /// Size of the full files. One with several parts is read, and counted, for each.
     pub fn full_bytes(&self) -> u64 {
-        self.parts.iter().map(|part| part.full.1.bytes).sum()
+        self.parts.iter().map(|part| part.full.entry.bytes).sum()
     }
 
     /// Every file once.
-    pub fn all(&self) -> Vec<FileOf<'a>> {
-        let files = self.parts.iter().map(|part| part.full).chain(self.changes.iter().copied());
-        let named = files.map(|(backup, file)| ((&backup.folder.name, &file.name), (backup, file)));
-        named.collect::<BTreeMap<_, _>>().into_values().collect()
+    pub fn all(&self) -> Vec<DataFile<'a>> {
+        let full_files = self.parts.iter().map(|part| part.full);
+
+        let mut by_name = BTreeMap::new();
+        for file in full_files.chain(self.changes.iter().copied()) {
+            by_name.insert((&file.backup.folder.name, &file.entry.name), file);
+        }
+        by_name.into_values().collect()
     }
 }
 
 /// How many of these files may be read at the same time, from the first one on.
-pub fn read_together<'a>(files: impl Iterator<Item = FileOf<'a>>) -> usize {
-    let sums = files.take(TOGETHER_FILES_MAX).scan(0, |sum: &mut u64, (_, file)| {
-        *sum = sum.saturating_add(file.bytes);
-        Some(*sum)
-    });
-    sums.enumerate().take_while(|&(number, sum)| number == 0 || sum <= TOGETHER_BYTES_MAX).count()
+pub fn read_together<'a>(files: impl Iterator<Item = DataFile<'a>>) -> usize {
+    let mut count = 0;
+    let mut bytes = 0_u64;
+    for file in files.take(TOGETHER_FILES_MAX) {
+        bytes = bytes.saturating_add(file.entry.bytes);
+        if count > 0 && bytes > TOGETHER_BYTES_MAX {
+            break;
+        }
+        count += 1;
+    }
+    count
 }
 
 impl Chain {
@@ -95,23 +109,28 @@ impl Chain {
     /// Puts an earlier backup first if the chain can continue it. They must be added from the newest to the oldest, until the
     /// chain is complete. Returns false if no earlier one can complete it.
     pub fn add(&mut self, mut earlier: Backup) -> bool {
-        let (manifest, last) = (&earlier.manifest, &self.last().manifest);
+        let last = &self.last().manifest;
+        let manifest = &earlier.manifest;
         let at = manifest.timestamp;
+
+        // Skip a backup that cannot belong to the chain.
         let is_of_same_data = manifest.range() == last.range() && !last.is_recovered_since(manifest);
         if !manifest.is_complete() || !is_of_same_data || at > self.at || at == last.timestamp {
             return true;
         }
+
         // Nothing has the state that the first ones continue. A later one can also have the changes of their time.
         while self.backups.len() > 1 && self.changes_since() > Some(at) {
             self.backups.remove(0);
         }
-        let is_continued = self.changes_since() <= Some(at);
-        if is_continued {
-            // A chain can have hundreds of these tables, and only the newest one is used.
-            earlier.manifest.users = None;
-            self.backups.insert(0, earlier);
+        if self.changes_since() > Some(at) {
+            return false;
         }
-        is_continued
+
+        // A chain can have hundreds of these tables, and only the newest one is used.
+        earlier.manifest.users = None;
+        self.backups.insert(0, earlier);
+        true
     }
 
     pub fn last(&self) -> &Backup {
@@ -140,43 +159,52 @@ impl Chain {
 
     /// The files with the keys of a range. Ranges without a full file are left out.
     pub fn files(&self, range: &KeyRange) -> Files<'_> {
-        let (mut parts, mut changes) = (Vec::new(), BTreeMap::new());
-        for range in self.ranges(range) {
-            if let Some((number, full)) = self.newest_full_file(&range) {
-                changes.extend(self.changes_after(number, &range));
-                parts.push(Part { range, full });
+        let mut parts = Vec::new();
+        // A file with changes can reach into several parts. It is listed once, in the order of the backups.
+        let mut changes = BTreeMap::new();
+
+        for range in self.part_ranges(range) {
+            let Some((full_number, full)) = self.newest_full_file(&range) else {
+                continue;
+            };
+
+            for (number, backup) in self.backups.iter().enumerate().skip(full_number + 1) {
+                for entry in backup.manifest.files_in(&range).iter().filter(|entry| !entry.is_full()) {
+                    changes.insert((number, &entry.name), DataFile { backup, entry });
+                }
             }
+            parts.push(Part { range, full });
         }
         Files { parts, changes: changes.into_values().collect() }
     }
 
     /// Divides a range where a full file begins or ends.
-    fn ranges(&self, range: &KeyRange) -> Vec<KeyRange> {
-        let files = self.backups.iter().flat_map(|backup| backup.manifest.files_in(range));
-        let bounds =
-            files.filter(|file| file.is_full()).flat_map(|file| [Some(&file.start), file.end.as_ref()]);
-        let inside = bounds.flatten().filter(|bound| range.has_inside(bound));
-        let starts: BTreeSet<&Key> = inside.chain([&range.start]).collect();
-        let ends = starts.iter().skip(1).map(|end| Some((*end).clone())).chain([range.end.clone()]);
-        starts.iter().zip(ends).map(|(start, end)| KeyRange { start: (*start).clone(), end }).collect()
+    fn part_ranges(&self, range: &KeyRange) -> Vec<KeyRange> {
+        let entries = self.backups.iter().flat_map(|backup| backup.manifest.files_in(range));
+        let mut borders: BTreeSet<&Key> = BTreeSet::new();
+        for entry in entries.filter(|entry| entry.is_full()) {
+            borders.insert(&entry.start);
+            borders.extend(&entry.end);
+        }
+
+        let mut ranges = Vec::new();
+        let mut start = &range.start;
+        for border in borders.into_iter().filter(|border| range.has_inside(border)) {
+            ranges.push(KeyRange { start: start.clone(), end: Some(border.clone()) });
+            start = border;
+        }
+        ranges.push(KeyRange { start: start.clone(), end: range.end.clone() });
+        ranges
     }
 
-    fn newest_full_file(&self, range: &KeyRange) -> Option<(usize, FileOf<'_>)> {
-        let mut backups = self.backups.iter().enumerate().rev();
-        backups.find_map(|(number, backup)| {
-            let file = backup.manifest.files_in(range).iter().find(|file| file.is_full())?;
-            Some((number, (backup, file)))
-        })
-    }
-
-    /// The files with changes in the backups after one.
-    fn changes_after(&self, number: usize, range: &KeyRange) -> Vec<(FileName<'_>, FileOf<'_>)> {
-        let later = self.backups.iter().enumerate().skip(number + 1);
-        let files = later.flat_map(|(number, backup)| {
-            let files = backup.manifest.files_in(range).iter().filter(|file| !file.is_full());
-            files.map(move |file| ((number, file.name.as_str()), (backup, file)))
-        });
-        files.collect()
+    /// The file, and the number of its backup in the chain.
+    fn newest_full_file(&self, range: &KeyRange) -> Option<(usize, DataFile<'_>)> {
+        for (number, backup) in self.backups.iter().enumerate().rev() {
+            if let Some(entry) = backup.manifest.files_in(range).iter().find(|entry| entry.is_full()) {
+                return Some((number, DataFile { backup, entry }));
+            }
+        }
+        None
     }
 }
 
@@ -239,7 +267,7 @@ mod tests {
         let chain = Chain { backups: backups.collect(), at: Timestamp(9) };
         let key = |text: &str| Key::copy_from_slice(text.as_bytes());
         let files = chain.files(&KeyRange { start: key(range.0), end: range.1.map(key) });
-        let shown = |(backup, file): &FileOf<'_>| format!("{}{}", backup.folder.name, file.name);
+        let shown = |file: &DataFile<'_>| format!("{}{}", file.backup.folder.name, file.entry.name);
         let parts = files.parts.iter();
         let parts = parts.map(|part| format!("{}:{}", part.range.start.escape_ascii(), shown(&part.full)));
         let changes: Vec<String> = files.changes.iter().map(shown).collect();
@@ -262,7 +290,10 @@ mod tests {
     fn small_files_are_read_together_and_large_ones_alone() {
         for (bytes, expected) in [(1, 3), (TOGETHER_BYTES_MAX / 2, 2), (2 * TOGETHER_BYTES_MAX, 1)] {
             let backup = backup("A", "..c c..f f..", bytes);
-            assert_eq!(read_together(backup.manifest.files.iter().map(|file| (&backup, file))), expected);
+            assert_eq!(
+                read_together(backup.manifest.files.iter().map(|entry| DataFile { backup: &backup, entry })),
+                expected
+            );
         }
     }
 }

@@ -11,8 +11,8 @@ use futures::future::try_join_all;
 use quorate_base::types::request::KeyVersion;
 use quorate_base::types::{Key, KeyRange, Timestamp};
 
-use crate::backup::chain::{FileOf, read_together};
-use crate::backup::file::FileReader;
+use crate::backup::chain::{DataFile, read_together};
+use crate::backup::contents::OpenFile;
 use crate::backup::reader::ReadError;
 use crate::backup::store::Store;
 
@@ -27,20 +27,36 @@ pub(super) struct Changes<'a> {
     range: KeyRange,
     at: Timestamp,
     /// The files that may have keys after the current span.
-    unread: Vec<Unread<'a>>,
+    unread: Vec<UnreadFile<'a>>,
+    /// The changes of the current span that were not taken yet.
     span: Peekable<btree_map::IntoValues<Key, KeyVersion>>,
 }
 
 /// A file, and the keys in it that later spans may need.
-struct Unread<'a> {
-    file: FileOf<'a>,
+struct UnreadFile<'a> {
+    file: DataFile<'a>,
     keys: KeyRange,
 }
 
+/// The newest changes of all keys before `end`, among the files that were read.
+struct Span {
+    changes: BTreeMap<Key, KeyVersion>,
+    /// The memory of the changes.
+    bytes: usize,
+    /// Falls when the changes exceed their memory.
+    end: Option<Key>,
+}
+
 impl<'a> Changes<'a> {
-    pub(super) fn new(store: &'a Store, files: &[FileOf<'a>], range: KeyRange, at: Timestamp) -> Changes<'a> {
-        let unread = files.iter().map(|&file| Unread { file, keys: file.1.range().intersect(&range) });
-        let unread = unread.collect();
+    pub(super) fn new(
+        store: &'a Store,
+        files: &[DataFile<'a>],
+        range: KeyRange,
+        at: Timestamp,
+    ) -> Changes<'a> {
+        let unread_file =
+            |&file: &DataFile<'a>| UnreadFile { file, keys: file.entry.range().intersect(&range) };
+        let unread = files.iter().map(unread_file).collect();
         Changes { store, range, at, unread, span: BTreeMap::new().into_values().peekable() }
     }
 
@@ -50,74 +66,90 @@ impl<'a> Changes<'a> {
         is_wanted: impl FnOnce(&Key) -> bool,
     ) -> Result<Option<KeyVersion>, ReadError> {
         while self.span.peek().is_none() && !self.unread.is_empty() {
-            self.read_span().await?;
+            let span = self.read_span().await?;
+            self.keep_unread_from(span.end.as_ref());
+            self.span = span.changes.into_values().peekable();
         }
         Ok(self.span.next_if(|change| is_wanted(&change.key)))
     }
 
-    async fn read_span(&mut self) -> Result<(), ReadError> {
+    /// Reads the files that reach into the next span, a few at a time.
+    async fn read_span(&mut self) -> Result<Span, ReadError> {
+        let store = self.store;
         let mut span = Span { changes: BTreeMap::new(), bytes: 0, end: self.range.end.clone() };
+
         // In this order, the end of the span falls early, and most files begin behind it.
         self.unread.sort_by(|one, other| one.keys.start.cmp(&other.keys.start));
-        let mut rest = &mut self.unread[..];
+
+        let mut first = 0;
         loop {
-            let needed = rest.iter().take_while(|unread| span.reaches(&unread.keys.start));
+            let needed = self.unread[first..].iter().take_while(|unread| span.reaches(&unread.keys.start));
             let count = read_together(needed.map(|unread| unread.file));
             if count == 0 {
-                break;
+                return Ok(span);
             }
-            let files;
-            (files, rest) = rest.split_at_mut(count);
-            let opening =
-                files.iter().map(|Unread { file: (backup, file), .. }| backup.file(self.store, file));
-            for (reader, unread) in try_join_all(opening).await?.into_iter().zip(files) {
-                unread.read(reader, self.at, &mut span).await?;
+
+            let group = &mut self.unread[first..first + count];
+            let opened = try_join_all(group.iter().map(|unread| unread.file.open(store))).await?;
+            for (unread, file) in group.iter_mut().zip(opened) {
+                unread.read_into(&mut span, file, self.at).await?;
+            }
+            first += count;
+        }
+    }
+
+    /// Forgets the keys before the end of a span, and the files that have no others.
+    fn keep_unread_from(&mut self, span_end: Option<&Key>) {
+        let Some(span_end) = span_end else {
+            self.unread.clear();
+            return;
+        };
+
+        for unread in &mut self.unread {
+            if unread.keys.start < *span_end {
+                unread.keys.start = span_end.clone();
             }
         }
-        self.unread.retain_mut(|unread| {
-            span.end.as_ref().is_some_and(|end| {
-                unread.keys.start = end.max(&unread.keys.start).clone();
-                !unread.keys.is_empty()
-            })
-        });
-        self.span = span.changes.into_values().peekable();
-        Ok(())
+        self.unread.retain(|unread| !unread.keys.is_empty());
     }
 }
 
-impl Unread<'_> {
-    /// Adds the changes of the file to the span, and narrows its keys to those that it really has.
-    async fn read(
+impl UnreadFile<'_> {
+    /// Adds the changes up to `at` to the span. Also narrows `keys` to those that the file really has, so that fewer spans
+    /// read it again.
+    async fn read_into(
         &mut self,
-        mut reader: FileReader,
-        at: Timestamp,
         span: &mut Span,
+        mut file: OpenFile<'_>,
+        at: Timestamp,
     ) -> Result<(), ReadError> {
-        let ((backup, file), wanted) = (self.file, self.keys.clone());
-        let mut last: Option<Key> = None;
-        while let Some(batch) = backup.next_batch(file, &mut reader).await? {
-            for change in
-                batch.into_iter().filter(|change| change.version <= at && wanted.contains(&change.key))
-            {
-                if last.replace(change.key.clone()).is_none() {
+        let wanted = self.keys.clone();
+        let mut last_key: Option<Key> = None;
+
+        while let Some(changes) = file.next_records().await? {
+            for change in changes {
+                if change.version > at || !wanted.contains(&change.key) {
+                    continue;
+                }
+                if last_key.is_none() {
                     self.keys.start = change.key.clone();
                 }
                 if !span.reaches(&change.key) {
                     return Ok(());
                 }
+
+                last_key = Some(change.key.clone());
                 span.add(change);
             }
         }
-        self.keys.end = last.map_or(Some(wanted.start), |last| KeyRange::of_key(&last).end);
+
+        self.keys.end = match last_key {
+            Some(last_key) => KeyRange::of_key(&last_key).end,
+            // No key is left.
+            None => Some(wanted.start),
+        };
         Ok(())
     }
-}
-
-/// The newest changes of all keys before `end` in the files that were read.
-struct Span {
-    changes: BTreeMap<Key, KeyVersion>,
-    bytes: usize,
-    end: Option<Key>,
 }
 
 impl Span {
@@ -125,17 +157,26 @@ impl Span {
         self.end.as_ref().is_none_or(|end| key < end)
     }
 
+    /// Keeps a change, unless the span has a newer one of its key.
     fn add(&mut self, change: KeyVersion) {
         if self.changes.get(&change.key).is_some_and(|known| known.version >= change.version) {
             return;
         }
-        let bytes = |change: &KeyVersion| change.bytes() + CHANGE_BYTES;
-        self.bytes += bytes(&change);
-        self.bytes -= self.changes.insert(change.key.clone(), change).as_ref().map_or(0, bytes);
+
+        self.bytes += memory_of(&change);
+        if let Some(older) = self.changes.insert(change.key.clone(), change) {
+            self.bytes -= memory_of(&older);
+        }
+
+        // Leave the highest keys to the next span.
         while self.bytes > SPAN_BYTES_MAX && self.changes.len() > 1 {
             let (key, dropped) = self.changes.pop_last().expect("there are several changes");
-            self.bytes -= bytes(&dropped);
+            self.bytes -= memory_of(&dropped);
             self.end = Some(key);
         }
     }
+}
+
+fn memory_of(change: &KeyVersion) -> usize {
+    change.bytes() + CHANGE_BYTES
 }

@@ -7,47 +7,69 @@ use bytes::Bytes;
 use quorate_base::env::tasks::offload;
 use quorate_base::types::request::KeyVersion;
 
-use crate::backup::chain::Backup;
+use crate::backup::chain::DataFile;
 use crate::backup::file::{FileReader, sha256};
-use crate::backup::manifest::FileEntry;
 use crate::backup::reader::ReadError;
 use crate::backup::store::Store;
 
-impl Backup {
-    /// Reads a file as it is stored, and compares it with the manifest. Needs no key.
-    pub async fn stored_file(&self, store: &Store, file: &FileEntry) -> Result<Bytes, ReadError> {
-        let content = store.read(&self.folder.path(&file.name)).await?;
-        let content = content.ok_or_else(|| self.damaged(file, "is missing"))?;
+/// A data file in memory, whose records are decoded in batches.
+pub(super) struct OpenFile<'a> {
+    file: DataFile<'a>,
+    reader: FileReader,
+}
+
+impl<'a> DataFile<'a> {
+    /// Reads the file as it is stored, and compares it with the manifest. Needs no key.
+    pub async fn read_stored(self, store: &Store) -> Result<Bytes, ReadError> {
+        let content = store.read(&self.backup.folder.path(&self.entry.name)).await?;
+        let content = content.ok_or_else(|| self.damaged("is missing"))?;
 
         let hashed = content.clone();
-        if content.len() as u64 != file.bytes || offload(move || sha256(&hashed)).await != file.sha256 {
-            return Err(self.damaged(file, "differs from the manifest"));
+        let has_right_length = content.len() as u64 == self.entry.bytes;
+        if !has_right_length || offload(move || sha256(&hashed)).await != self.entry.sha256 {
+            return Err(self.damaged("differs from the manifest"));
         }
         Ok(content)
     }
 
-    /// Reads a file, compares it with the manifest, and decrypts it.
-    pub async fn file(&self, store: &Store, file: &FileEntry) -> Result<FileReader, ReadError> {
-        self.check_key()?;
-        let mut content = self.stored_file(store, file).await?;
-        if let Some(key) = self.key.clone() {
-            let opened = offload(move || key.open(content.into(), b"")).await;
-            content = opened.ok_or_else(|| self.damaged(file, "cannot be decrypted"))?.into();
+    /// Reads the file, compares it with the manifest, and decrypts it.
+    pub(super) async fn open(self, store: &Store) -> Result<OpenFile<'a>, ReadError> {
+        self.backup.check_key()?;
+
+        let mut content = self.read_stored(store).await?;
+        if let Some(key) = self.backup.key.clone() {
+            let decrypted = offload(move || key.open(content.into(), b"")).await;
+            content = decrypted.ok_or_else(|| self.damaged("cannot be decrypted"))?.into();
         }
 
-        let reader = FileReader::open(content, file.range(), file.to, !file.is_full());
-        reader.map_err(|reason| self.damaged(file, reason))
+        let has_changes = !self.entry.is_full();
+        let reader = FileReader::open(content, self.entry.range(), self.entry.to, has_changes);
+        Ok(OpenFile { file: self, reader: reader.map_err(|reason| self.damaged(&reason))? })
     }
 
-    /// The next records of one of its files; `None` at the end.
-    pub async fn next_batch(
-        &self,
-        file: &FileEntry,
-        reader: &mut FileReader,
-    ) -> Result<Option<Vec<KeyVersion>>, ReadError> {
-        let mut moved = reader.clone();
-        let (batch, advanced) = offload(move || (moved.batch(), moved)).await;
-        *reader = advanced;
-        batch.map_err(|reason| self.damaged(file, reason))
+    fn damaged(self, reason: &str) -> ReadError {
+        let backup = self.backup.folder.name.clone();
+        ReadError::Damaged { backup, reason: format!("{}: {reason}", self.entry.name) }
+    }
+}
+
+impl OpenFile<'_> {
+    /// The next records, in the order of their keys; `None` at the end. The versions of a key come newest first.
+    pub(super) async fn next_records(&mut self) -> Result<Option<Vec<KeyVersion>>, ReadError> {
+        let mut reader = self.reader.clone();
+        let (records, advanced) = offload(move || (reader.batch(), reader)).await;
+        self.reader = advanced;
+
+        records.map_err(|reason| self.file.damaged(&reason))
+    }
+
+    /// Whether the end of the file was read.
+    pub(super) fn is_complete(&self) -> bool {
+        self.reader.is_complete()
+    }
+
+    /// The bytes of the file that were decoded so far.
+    pub(super) fn read_bytes(&self) -> u64 {
+        self.file.entry.bytes - self.reader.bytes_left() as u64
     }
 }

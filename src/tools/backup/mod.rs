@@ -7,8 +7,8 @@
 //! [`copier`] reads the shards with [`quorate_client::Snapshots`] while clients write, and [`restorer`] stores the
 //! records of a backup in a cluster. Both are clients: nodes know only the time of the last backup.
 //!
-//! An incremental backup has the changes since another one. Together they are a [`chain`], from which [`state`] reads the
-//! keys at any moment in between.
+//! An incremental backup has the changes since another one. Together they are a [`chain`]. [`choice`] finds the chain
+//! that a command wants, and [`state`] reads from it the keys at any moment in between.
 //!
 //! With [`keys`], each data file is encrypted as a whole, and the manifest is in an [`envelope`].
 
@@ -32,6 +32,8 @@ mod read_ahead;
 pub mod copier;
 pub mod chain;
 pub mod reader;
+pub mod choice;
+pub mod continuation;
 mod contents;
 pub mod inventory;
 mod changes;

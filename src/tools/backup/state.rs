@@ -1,18 +1,25 @@
 //! Reads the keys of a chain of backups at one moment, in key order. The memory for this does not depend on the number of
 //! keys or changes.
+//!
+//! The value of a key at that moment is found in three steps:
+//!
+//! 1. `chain.rs` divides the keys into *parts*. Each part has one full file: the newest one in the chain with these keys.
+//! 2. `changes.rs` reads the files with changes of the later backups, and yields the newest change of each key up to the moment.
+//! 3. This file merges both in key order. A change replaces the record of the full file, and a deletion removes it.
 
 use std::collections::VecDeque;
-use std::{mem, vec};
+use std::vec;
 
 use futures::future::try_join_all;
 use futures::{Stream, stream};
 
-use quorate_base::types::KeyRange;
 use quorate_base::types::request::KeyVersion;
+use quorate_base::types::{Key, KeyRange};
 
 use crate::backup::chain::{Chain, Part, read_together};
 use crate::backup::changes::Changes;
-use crate::backup::file::{BATCH_BYTES, FileReader, RECORD_BYTES};
+use crate::backup::contents::OpenFile;
+use crate::backup::file::{BATCH_BYTES, RECORD_BYTES};
 use crate::backup::reader::ReadError;
 use crate::backup::store::Store;
 
@@ -23,7 +30,18 @@ pub struct Batch {
     pub records: Vec<KeyVersion>,
     /// The progress since the batch before, as a part of [`crate::backup::chain::Files::full_bytes`].
     pub file_bytes: u64,
+    /// The memory of the records.
     bytes: usize,
+}
+
+impl Batch {
+    /// Adds the version of a key, unless it is a deletion.
+    fn add(&mut self, version: KeyVersion) {
+        if version.value.is_some() {
+            self.bytes += version.bytes() + RECORD_BYTES;
+            self.records.push(version);
+        }
+    }
 }
 
 /// The keys in a range. Ranges without a full file are left out. After an error the stream ends.
@@ -38,7 +56,6 @@ pub fn read<'a>(
         closed: files.parts.into(),
         open: VecDeque::new(),
         changes: Changes::new(store, &files.changes, range.clone(), chain.at),
-        batch: Batch::default(),
     };
     Box::pin(stream::try_unfold(reader, |mut reader| async move {
         Ok(reader.next_batch().await?.map(|batch| (batch, reader)))
@@ -52,33 +69,39 @@ struct StateReader<'a> {
     /// The parts after these.
     closed: VecDeque<Part<'a>>,
     changes: Changes<'a>,
-    batch: Batch,
 }
 
 impl StateReader<'_> {
     async fn next_batch(&mut self) -> Result<Option<Batch>, ReadError> {
         // Many changes must not delay the other work of the task.
         tokio::task::yield_now().await;
-        while self.batch.bytes < BATCH_BYTES && !(self.open.is_empty() && self.closed.is_empty()) {
-            match self.open.front_mut() {
-                None => self.open_files().await?,
-                Some(part) => {
-                    if !part.add_next(&mut self.changes, &mut self.batch).await? {
-                        self.open.pop_front();
-                    }
-                }
+
+        let mut batch = Batch::default();
+        while batch.bytes < BATCH_BYTES {
+            if self.open.is_empty() {
+                self.open_next_parts().await?;
+            }
+            let Some(part) = self.open.front_mut() else {
+                break;
+            };
+
+            batch.file_bytes += part.decode_more().await?;
+            match part.next_key(&mut self.changes).await? {
+                NextKey::Version(version) => batch.add(version),
+                NextKey::Skipped => {}
+                NextKey::EndOfPart => drop(self.open.pop_front()),
             }
         }
-        let batch = mem::take(&mut self.batch);
-        Ok((!batch.records.is_empty() || batch.file_bytes > 0).then_some(batch))
+
+        let is_at_end = batch.records.is_empty() && batch.file_bytes == 0;
+        Ok(if is_at_end { None } else { Some(batch) })
     }
 
-    async fn open_files(&mut self) -> Result<(), ReadError> {
-        let (count, store) = (read_together(self.closed.iter().map(|part| part.full)), self.store);
-        let opening = self.closed.drain(..count).map(|part| async move {
-            let file = part.full.0.file(store, part.full.1).await?;
-            Ok::<_, ReadError>(PartReader { part, file, records: Vec::new().into_iter(), counted_bytes: 0 })
-        });
+    async fn open_next_parts(&mut self) -> Result<(), ReadError> {
+        let store = self.store;
+        let count = read_together(self.closed.iter().map(|part| part.full));
+
+        let opening = self.closed.drain(..count).map(|part| PartReader::open(store, part));
         self.open = try_join_all(opening).await?.into();
         Ok(())
     }
@@ -87,58 +110,65 @@ impl StateReader<'_> {
 /// Reads the keys of one part.
 struct PartReader<'a> {
     part: Part<'a>,
-    file: FileReader,
+    full_file: OpenFile<'a>,
     /// The next records of the full file.
     records: vec::IntoIter<KeyVersion>,
     /// The bytes of the file that were reported as progress.
-    counted_bytes: u64,
+    reported_bytes: u64,
 }
 
-impl PartReader<'_> {
-    /// Adds the next key to the batch, unless it is deleted. Returns false at the end of the part.
-    async fn add_next(&mut self, changes: &mut Changes<'_>, batch: &mut Batch) -> Result<bool, ReadError> {
-        self.decode(batch).await?;
-        let Part { range, full: (_, file) } = &self.part;
-        let next = self.records.as_slice().first();
-        let change = changes.next_if(|key| match next {
-            Some(record) => *key <= record.key,
-            None => range.end.as_ref().is_none_or(|end| key < end),
-        });
-        let version = match change.await? {
-            // The full file has the earlier changes.
-            Some(change) if change.version <= file.to || !range.contains(&change.key) => return Ok(true),
-            Some(change) => {
-                if next.is_some_and(|record| record.key == change.key) {
-                    self.records.next();
-                }
-                Some(change)
-            }
-            None => self.records.next(),
-        };
-        let Some(version) = version else {
-            return Ok(false);
-        };
-        if version.value.is_some() {
-            batch.bytes += version.bytes() + RECORD_BYTES;
-            batch.records.push(version);
-        }
-        Ok(true)
+/// The result of one step through a part.
+enum NextKey {
+    /// The state of the next key, which may be a deletion.
+    Version(KeyVersion),
+    /// The next change does not count.
+    Skipped,
+    EndOfPart,
+}
+
+impl<'a> PartReader<'a> {
+    async fn open(store: &Store, part: Part<'a>) -> Result<PartReader<'a>, ReadError> {
+        let full_file = part.full.open(store).await?;
+        Ok(PartReader { part, full_file, records: Vec::new().into_iter(), reported_bytes: 0 })
     }
 
-    /// Makes sure that `records` is empty only at the end of the file.
-    async fn decode(&mut self, batch: &mut Batch) -> Result<(), ReadError> {
-        let (backup, file) = self.part.full;
-        while self.records.as_slice().is_empty() && !self.file.is_complete() {
-            let records = backup.next_batch(file, &mut self.file).await?;
-            let read_bytes = file.bytes - self.file.bytes_left() as u64;
-            batch.file_bytes += read_bytes - mem::replace(&mut self.counted_bytes, read_bytes);
-            let Some(mut records) = records else {
-                break;
-            };
+    /// Makes sure that `records` is empty only at the end of the file. Returns the progress in bytes of the file.
+    async fn decode_more(&mut self) -> Result<u64, ReadError> {
+        while self.records.as_slice().is_empty() && !self.full_file.is_complete() {
+            let mut records = self.full_file.next_records().await?.unwrap_or_default();
             records.retain(|record| self.part.range.contains(&record.key));
             self.records = records.into_iter();
         }
-        Ok(())
+
+        let new_bytes = self.full_file.read_bytes() - self.reported_bytes;
+        self.reported_bytes += new_bytes;
+        Ok(new_bytes)
+    }
+
+    /// Takes the lowest key among the records of the full file and the changes.
+    async fn next_key(&mut self, changes: &mut Changes<'_>) -> Result<NextKey, ReadError> {
+        let range = &self.part.range;
+        let next_record = self.records.as_slice().first();
+        let comes_first = |key: &Key| match next_record {
+            Some(record) => *key <= record.key,
+            None => range.end.as_ref().is_none_or(|end| key < end),
+        };
+
+        let Some(change) = changes.next_if(comes_first).await? else {
+            return Ok(self.records.next().map_or(NextKey::EndOfPart, NextKey::Version));
+        };
+
+        // A change before the part belongs to a range without a full file.
+        let is_in_full_file = change.version <= self.part.full.entry.to;
+        if is_in_full_file || !range.contains(&change.key) {
+            return Ok(NextKey::Skipped);
+        }
+
+        let replaces_record = next_record.is_some_and(|record| record.key == change.key);
+        if replaces_record {
+            self.records.next();
+        }
+        Ok(NextKey::Version(change))
     }
 }
 
@@ -154,7 +184,7 @@ mod tests {
     use crate::backup::file::FileWriter;
     use crate::backup::manifest::{FileEntry, Manifest};
     use quorate_base::env::rng::Seeded;
-    use quorate_base::types::{Key, Timestamp, Value};
+    use quorate_base::types::{Timestamp, Value};
 
     const KEYS: u64 = 200;
     /// The number of changes between two backups. Each has its own timestamp.

@@ -8,8 +8,8 @@ use quorate_base::types::request::KeyVersion;
 use quorate_base::types::{Key, KeyRange, Timestamp};
 
 use crate::backup::catalog::{Folder, time_in};
-use crate::backup::chain::Backup;
-use crate::backup::manifest::FileEntry;
+use crate::backup::chain::{Backup, DataFile};
+use crate::backup::manifest::{FileEntry, Manifest};
 use crate::backup::reader;
 use crate::backup::reader::ReadError;
 use crate::backup::store::Store;
@@ -50,13 +50,22 @@ impl Timeline {
 
     /// Returns the entries that no earlier period had.
     pub fn add(&mut self, mut period: Period) -> Vec<Entry> {
-        let gap = self.since.filter(|since| period.up_to.plus(1) < *since);
-        let gap = gap.map(|before| Entry::Gap { after: period.up_to, before });
-        let since = self.since.unwrap_or(Timestamp::MAX);
-        period.versions.retain(|it| it.version < since);
-        self.since = Some(since.min(period.since));
-        self.oldest = period.versions.last().map(|it| it.version).or(self.oldest);
-        gap.into_iter().chain(period.versions.into_iter().map(Entry::Version)).collect()
+        let mut entries = Vec::new();
+        if let Some(since) = self.since
+            && period.up_to.plus(1) < since
+        {
+            entries.push(Entry::Gap { after: period.up_to, before: since });
+        }
+
+        let known_since = self.since.unwrap_or(Timestamp::MAX);
+        period.versions.retain(|it| it.version < known_since);
+        self.since = Some(known_since.min(period.since));
+        if let Some(oldest) = period.versions.last() {
+            self.oldest = Some(oldest.version);
+        }
+
+        entries.extend(period.versions.into_iter().map(Entry::Version));
+        entries
     }
 
     /// Whether a file can add anything.
@@ -76,29 +85,39 @@ pub async fn read(
     key: &Key,
     known: Timeline,
 ) -> Result<Option<Period>, ReadError> {
-    let (manifest, range) = (&backup.manifest, KeyRange::of_key(key));
+    let manifest = &backup.manifest;
     if !manifest.range().contains(key) {
         return Ok(None);
     }
     backup.check_key()?;
+
     // Several files have the key if it has many versions. They have the same span of time.
-    let files = manifest.files_in(&range);
-    let Some(first) = files.first().filter(|file| known.needs(file)) else {
+    let entries = manifest.files_in(&KeyRange::of_key(key));
+    let Some(first) = entries.first().filter(|entry| known.needs(entry)) else {
         return Ok(None);
     };
+
     let mut versions = Vec::new();
-    for file in files {
-        versions.extend(read_file(store, backup, file, key).await?);
+    for entry in entries {
+        versions.extend(read_file(store, DataFile { backup, entry }, key).await?);
     }
     versions.sort_by_key(|it| Reverse(it.version));
-    // If a shard loses its history between two versions of a key, the backup continues with a full file after that key.
-    let is_cut = manifest.files.iter().any(|file| file.is_full() && Some(&file.start) == range.end.as_ref());
-    let since = if first.is_full() || is_cut {
-        versions.last().map_or(first.to.plus(1), |oldest| oldest.version)
-    } else {
-        first.from.plus(1)
+
+    let has_all_changes = !first.is_full() && !is_cut_after(manifest, key);
+    let since = match versions.last() {
+        _ if has_all_changes => first.from.plus(1),
+        Some(oldest) => oldest.version,
+        // The backup shows only that the key was absent at its end.
+        None => first.to.plus(1),
     };
     Ok(Some(Period { since, up_to: first.to, versions }))
+}
+
+/// Whether older versions of a key may be missing. If a shard loses its history between two versions of a key, the backup
+/// continues with a full file after that key.
+fn is_cut_after(manifest: &Manifest, key: &Key) -> bool {
+    let next_key = KeyRange::of_key(key).end;
+    manifest.files.iter().any(|entry| entry.is_full() && Some(&entry.start) == next_key.as_ref())
 }
 
 /// The last version of a key up to a moment, with the later backup that has it. A recovery between the moment and that backup
@@ -111,30 +130,34 @@ pub async fn find(
 ) -> Option<(Backup, KeyVersion)> {
     let later = folders.iter().filter(|folder| time_in(&folder.name) >= Some(at.wall_ms()));
     let mut backups = reader::backups(store, later.collect());
+
+    // A backup that cannot be read is skipped, since the next one may have the version too.
     while let Some((_, backup)) = backups.next().await {
-        if let Ok(backup) = backup
-            && let Ok(Some(period)) = read(store, &backup, key, Timeline::default()).await
-            && period.up_to >= at
-            && !period.versions.is_empty()
-        {
-            // If all are newer, later backups cannot have the wanted one either.
-            return period.versions.into_iter().find(|it| it.version <= at).map(|version| (backup, version));
+        let Ok(backup) = backup else {
+            continue;
+        };
+        let Ok(Some(period)) = read(store, &backup, key, Timeline::default()).await else {
+            continue;
+        };
+        if period.up_to < at || period.versions.is_empty() {
+            continue;
         }
+
+        // If all versions are newer, later backups cannot have the wanted one either.
+        let version = period.versions.into_iter().find(|it| it.version <= at)?;
+        return Some((backup, version));
     }
     None
 }
 
-async fn read_file(
-    store: &Store,
-    backup: &Backup,
-    file: &FileEntry,
-    key: &Key,
-) -> Result<Vec<KeyVersion>, ReadError> {
-    let (mut reader, mut versions) = (backup.file(store, file).await?, Vec::new());
-    while let Some(batch) = backup.next_batch(file, &mut reader).await? {
-        let is_passed = batch.last().is_some_and(|last| last.key > key);
-        versions.extend(batch.into_iter().filter(|record| record.key == key));
-        if is_passed {
+async fn read_file(store: &Store, file: DataFile<'_>, key: &Key) -> Result<Vec<KeyVersion>, ReadError> {
+    let mut file = file.open(store).await?;
+    let mut versions = Vec::new();
+
+    while let Some(records) = file.next_records().await? {
+        let has_passed_key = records.last().is_some_and(|last| last.key > key);
+        versions.extend(records.into_iter().filter(|record| record.key == key));
+        if has_passed_key {
             break;
         }
     }

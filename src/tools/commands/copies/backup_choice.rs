@@ -12,10 +12,11 @@ use quorate_base::types::{ClusterId, KeyRange, Timestamp};
 
 use crate::backup::catalog::{Folder, Scope};
 use crate::backup::chain::{Backup, Chain};
+use crate::backup::choice::{Wanted, WantedKeys};
 use crate::backup::manifest::Manifest;
-use crate::backup::reader::{ReadError, Wanted, WantedKeys};
+use crate::backup::reader::ReadError;
 use crate::backup::store::Store;
-use crate::backup::{catalog, reader};
+use crate::backup::{catalog, choice, reader};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::global::parse_cluster;
@@ -65,9 +66,9 @@ impl BackupArgs {
         };
         let (folders, warn) =
             (self.folders(&store).await?, |warning: String| context.environment.notify(warning));
-        let mut opened = reader::open(&store, &folders, &wanted, &warn).await;
+        let mut opened = choice::open(&store, &folders, &wanted, &warn).await;
         if let (Err(ReadError::NotFound(reason)), Some(at)) = (&mut opened, wanted.at)
-            && let Ok(newest) = reader::open(&store, &folders, &Wanted { at: None, ..wanted }, &|_| {}).await
+            && let Ok(newest) = choice::open(&store, &folders, &Wanted { at: None, ..wanted }, &|_| {}).await
         {
             reason.push_str(&self.ways_to(at, &newest, place, context));
         }

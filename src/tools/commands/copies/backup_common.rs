@@ -13,7 +13,7 @@ use quorate_base::types::KeyRange;
 use quorate_base::types::keyspace::{Definition, Layout};
 
 use crate::backup::catalog;
-use crate::backup::chain::{FileOf, read_together};
+use crate::backup::chain::{DataFile, read_together};
 use crate::backup::manifest::Manifest;
 use crate::backup::reader::ReadError;
 use crate::backup::store::{Store, StoreError};
@@ -80,8 +80,8 @@ pub async fn with_ticks<T>(work: impl Future<Output = T>, mut tick: impl FnMut()
 }
 
 /// Reads files and compares them with their manifests. Needs no key.
-pub async fn check_files(store: &Store, files: &[FileOf<'_>], context: &Context) -> Result<(), ReadError> {
-    let bytes = files.iter().map(|(_, file)| file.bytes).sum();
+pub async fn check_files(store: &Store, files: &[DataFile<'_>], context: &Context) -> Result<(), ReadError> {
+    let bytes = files.iter().map(|file| file.entry.bytes).sum();
     let mut progress = Progress::start(&context.environment, "checked", Some(bytes));
     let mut rest = files;
     let groups = std::iter::from_fn(|| {
@@ -91,7 +91,7 @@ pub async fn check_files(store: &Store, files: &[FileOf<'_>], context: &Context)
 
     let checks = stream::iter(checks).buffered(Resources::find().cores.min(CHECKS_AT_ONCE_MAX));
     let checked = checks.try_for_each(|group| {
-        group.iter().for_each(|(_, file)| progress.advance(file.records, file.bytes));
+        group.iter().for_each(|file| progress.advance(file.entry.records, file.entry.bytes));
         ready(Ok(()))
     });
     let checked = checked.await;
@@ -99,8 +99,11 @@ pub async fn check_files(store: &Store, files: &[FileOf<'_>], context: &Context)
     checked
 }
 
-async fn check_together<'a>(store: &Store, files: &'a [FileOf<'a>]) -> Result<&'a [FileOf<'a>], ReadError> {
-    try_join_all(files.iter().map(|(backup, file)| backup.stored_file(store, file))).await?;
+async fn check_together<'a>(
+    store: &Store,
+    files: &'a [DataFile<'a>],
+) -> Result<&'a [DataFile<'a>], ReadError> {
+    try_join_all(files.iter().map(|file| file.read_stored(store))).await?;
     Ok(files)
 }
 

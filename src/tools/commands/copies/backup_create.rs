@@ -28,15 +28,16 @@ use quorate_client::{Admin, Snapshots};
 
 use crate::backup::catalog::{Folder, Scope};
 use crate::backup::chain::Backup;
+use crate::backup::continuation::NotContinued;
 use crate::backup::copier::{Copied, Copier, Node, PageRead};
 use crate::backup::manifest::{
     FORMAT, MANIFEST, Manifest, NEEDS_CHANGES, NEEDS_ENCRYPTION, NEEDS_ETCD, NEEDS_TENANTS, NEEDS_TTL,
     Outside,
 };
-use crate::backup::reader::{NotContinued, ReadError};
+use crate::backup::reader::ReadError;
 use crate::backup::recovery::Recovery;
 use crate::backup::store::Store;
-use crate::backup::{catalog, definitions, envelope, ranges, reader, running, users};
+use crate::backup::{catalog, continuation, definitions, envelope, ranges, running, users};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{EXIT_PARTIAL, Failure};
 use crate::commands::common::progress::Progress;
@@ -299,9 +300,10 @@ async fn plan(
     check_encryption(store, &folders, &range, order.is_clear_text_wanted).await?;
     let mut previous = None;
     if order.kind != Kind::Full {
-        let mut found = reader::to_continue(store, &folders, &range, &survey, recovery.as_ref()).await?;
+        let mut found =
+            continuation::to_continue(store, &folders, &range, &survey, recovery.as_ref()).await?;
         if found.is_ok() && order.listed.is_none() {
-            found = reader::check_chain(store, &folders, &range).await?.and(found);
+            found = continuation::check_chain(store, &folders, &range).await?.and(found);
         }
         match found {
             Ok(found) => previous = Some(found),
@@ -341,7 +343,7 @@ pub(super) async fn check_encryption(
     if store.keys().newest().is_some() || is_clear_text_wanted {
         return Ok(());
     }
-    let Some(key) = reader::key_in_use(store, folders, range).await? else {
+    let Some(key) = continuation::key_in_use(store, folders, range).await? else {
         return Ok(());
     };
     let reason = format!(

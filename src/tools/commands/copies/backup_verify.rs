@@ -5,9 +5,9 @@ use futures::TryStreamExt as _;
 use serde_json::{Value as Json, json};
 use sha2::{Digest, Sha256};
 
-use crate::backup::chain::{Backup, Chain};
+use crate::backup::chain::{Backup, Chain, DataFile};
+use crate::backup::choice::WantedKeys;
 use crate::backup::manifest::MANIFEST;
-use crate::backup::reader::WantedKeys;
 use crate::backup::store::Store;
 use crate::backup::{state, users};
 use crate::commands::common::context::Context;
@@ -65,8 +65,10 @@ async fn check_without_key(
     key: &str,
     context: &Context,
 ) -> Result<(), Failure> {
-    let files =
-        chain.backups.iter().flat_map(|backup| backup.manifest.files.iter().map(move |file| (backup, file)));
+    let files = chain
+        .backups
+        .iter()
+        .flat_map(|backup| backup.manifest.files.iter().map(move |entry| DataFile { backup, entry }));
     check_files(store, &files.collect::<Vec<_>>(), context).await?;
     let Backup { folder, manifest, .. } = chain.last();
     let (name, is_complete) = (&folder.name, manifest.is_complete());

@@ -8,7 +8,6 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use clap::Args;
 use futures::stream::{SelectAll, StreamExt, TryStreamExt};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
@@ -16,7 +15,6 @@ use tokio::time::{Instant, sleep, timeout};
 use quorate_api::wire::request::OverviewQuery;
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::in_parallel;
-use quorate_base::types::command::shell_word;
 use quorate_base::types::keyspace::{Definition, Keyspace, KeyspaceName};
 use quorate_base::types::overview::Arrangement;
 use quorate_base::types::rule::Rule;
@@ -24,7 +22,7 @@ use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_client::{Admin, Kv};
 
 use crate::backup::chain::{Backup, Chain};
-use crate::backup::reader::{ReadError, WantedKeys};
+use crate::backup::reader::ReadError;
 use crate::backup::restorer::{Stored, absent, store_absent};
 use crate::backup::state::Batch;
 use crate::backup::store::Store;
@@ -38,8 +36,8 @@ use crate::commands::common::failure::{EXIT_BAD_INPUT, Failure};
 use crate::commands::common::progress::Progress;
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
-use crate::commands::copies::backup_choice::BackupArgs;
 use crate::commands::copies::backup_common::{check_files, problems, warn_of_hash_keyspace, with_ticks};
+pub use crate::commands::copies::restore_args::RestoreArgs;
 use crate::commands::copies::restore_as::Renaming;
 use crate::commands::copies::restore_parts;
 use crate::commands::copies::restore_selection::Selection;
@@ -49,153 +47,6 @@ use crate::commands::copies::restore_users::{BackupUsers, UsersReport, warn_of_o
 const BATCHES_AT_ONCE: usize = 8;
 /// A clock that is behind the backup is waited for, but not longer than this.
 const CLOCK_BEHIND_MAX: Duration = Duration::from_secs(10);
-
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Restores keyspaces, placement rules, settings and records. Keys, keyspaces, rules and settings that
-the cluster has are not changed, so an interrupted restore is continued by the same command.
-Limits are set after the records.
-
-Let clients in after the end: a repeated restore would bring back keys that they have deleted. The
-cluster must be at least 5 minutes old then, or a write that a client has sent to the lost cluster
-could be repeated.
-
-Keys of etcd clients are restored into a cluster whose etcd API was not used yet. The API answers
-UNAVAILABLE until the end. Clients then read all keys again, since earlier revisions are compacted.
-
-With --to, the missing keys get the values of that time. To undo a mistake, use `quorate revert`
-instead, which also replaces wrong values. With --as, a keyspace is restored
-into a new one, which gets its layout and its placement rules, but not its limits or roles. A
-keyspace that was deleted in this cluster can be restored only with --as.
-
-With --users, the users and roles of the newest backup, or of --backup, are restored before the keys.
-This needs the level admin. Those that the cluster has are kept. A user that conflicts with them is
-skipped, and the command exits with 1 after it has restored the rest.
-
-All needed files are checked before anything is changed.
-
-Example:
-  quorate restore /backups
-  quorate restore s3://backups/quorate
-  quorate restore /backups --users --tls-dir certs/n1
-  quorate restore /backups --dry-run
-  quorate restore /backups --to 2026-12-20T01:59:30Z
-  quorate restore /backups --prefix user/ --to 15m
-  quorate restore /backups --key-file backup.keys
-  quorate restore /backups --keyspace orders --as orders-old --to 2026-12-20T01:59:30Z
-  quorate restore /backups --backup 20261220T020003.120Z-1597676574 --prefix user/")]
-pub struct RestoreArgs {
-    /// Directory or s3://BUCKET/PATH with the backups
-    place: String,
-    #[command(flatten)]
-    backup: BackupArgs,
-    /// Restore only keys that begin with this prefix
-    #[arg(long, value_name = "KEY", conflicts_with = "keyspace")]
-    prefix: Option<String>,
-    /// Restore only this keyspace
-    #[arg(long, value_name = "NAME")]
-    keyspace: Option<KeyspaceName>,
-    /// Restore the keyspace into a new one with this name, beside the original
-    #[arg(long = "as", value_name = "NAME", requires = "keyspace", conflicts_with = "prefix")]
-    new_name: Option<KeyspaceName>,
-    /// With --as: continue an interrupted restore. Needs its --to or --backup
-    #[arg(long, requires = "new_name")]
-    resume: bool,
-    /// Leave out this keyspace with its rules and its limit; can be repeated
-    #[arg(long, value_name = "NAME", conflicts_with = "keyspace")]
-    without_keyspace: Vec<KeyspaceName>,
-    /// Leave out the keys of etcd clients
-    #[arg(long)]
-    without_etcd: bool,
-    /// Also restore the users and roles, with their tokens, passwords and names of certificates
-    #[arg(long)]
-    users: bool,
-    /// Restore the users and roles, but no keys
-    #[arg(long, conflicts_with_all = ["prefix", "keyspace", "without_keyspace", "without_etcd"])]
-    only_users: bool,
-    /// Restore a backup that is not complete
-    #[arg(long)]
-    accept_incomplete: bool,
-    /// Print the number of selected keys, and how many of them the cluster lacks, but change nothing
-    #[arg(long)]
-    dry_run: bool,
-}
-
-impl RestoreArgs {
-    fn check(&self) -> Result<(), Failure> {
-        let reason = if self.resume && !self.backup.is_fixed() {
-            "--resume needs the --to or --backup that the interrupted restore has printed"
-        } else if self.users && self.new_name.is_some() {
-            "--users cannot be used with --as, since the roles name the original keys"
-        } else {
-            return Ok(());
-        };
-        Err(Failure::bad_input(format!("{reason}; nothing was changed")))
-    }
-
-    fn wanted_keys(&self) -> WantedKeys {
-        match (&self.keyspace, &self.prefix) {
-            (Some(name), _) => WantedKeys::Keyspace(name.clone()),
-            (None, Some(prefix)) => WantedKeys::Range(KeyRange::of_prefix(prefix.as_bytes())),
-            (None, None) => WantedKeys::All,
-        }
-    }
-
-    /// How to continue after an interruption.
-    fn next_step(&self, chain: &Chain, context: &Context) -> String {
-        let (Some(keyspace), Some(new_name)) = (&self.keyspace, &self.new_name) else {
-            let moment =
-                self.backup.is_relative().then(|| format!(" with --to {}", text::timestamp(chain.at)));
-            return format!(
-                "to continue, repeat the command{} when the cause is gone",
-                moment.unwrap_or_default()
-            );
-        };
-        format!("to continue: {}", self.command_as(keyspace, new_name.as_str(), " --resume", chain, context))
-    }
-
-    /// The command that restores a keyspace of the same moment under another name.
-    fn command_as(
-        &self,
-        keyspace: &KeyspaceName,
-        new_name: &str,
-        switch: &str,
-        chain: &Chain,
-        context: &Context,
-    ) -> String {
-        let (unencrypted, backup) = self.backup.repeated(chain);
-        let incomplete = if self.accept_incomplete { " --accept-incomplete" } else { "" };
-        let words = format!("restore {}{switch}{unencrypted}{incomplete}", shell_word(&self.place));
-        let flags = [vec![("keyspace", keyspace.to_string()), ("as", new_name.to_owned())], backup].concat();
-        context.command(&words, &flags)
-    }
-
-    /// What can be done about a keyspace of the backup that a cluster with the `known` ones cannot take.
-    fn ways_around(
-        &self,
-        keyspace: &Keyspace,
-        known: &[Definition],
-        chain: &Chain,
-        context: &Context,
-    ) -> String {
-        let name = &keyspace.name;
-        let mut ways = if keyspace.is_for_etcd() {
-            "\nkeys of etcd clients cannot get another name; restore them into another cluster".to_owned()
-        } else {
-            let is_free = |new: &KeyspaceName| known.iter().all(|known| known.keyspace.name != *new);
-            let new_name = format!("{name}-restored").parse().ok().filter(is_free);
-            let new_name = new_name.as_ref().map_or("NEW-NAME", KeyspaceName::as_str);
-            let command = self.command_as(name, new_name, "", chain, context);
-            format!(
-                "\nto restore it under another name, with a moment in --to at which it had its keys: {command}"
-            )
-        };
-        if self.keyspace.is_none() {
-            ways.push_str(&format!("\nto restore the other keys, add --without-keyspace {name}"));
-        }
-        ways
-    }
-}
 
 pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
     args.check()?;

@@ -68,7 +68,7 @@ impl Renaming {
 
     /// Whether only reading the files can show that all keys fit.
     pub(super) fn may_have_long_keys(&self, files: &Files<'_>) -> bool {
-        let longest = files.all().iter().map(|(_, file)| file.longest_key).max().unwrap_or_default();
+        let longest = files.all().iter().map(|file| file.entry.longest_key).max().unwrap_or_default();
         longest + self.copy.prefix.len() > KEY_BYTES_MAX + self.original.prefix.len()
     }
 

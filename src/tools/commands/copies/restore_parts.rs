@@ -38,7 +38,7 @@ pub(super) async fn nodes(admin: &Admin) -> usize {
 
 /// Ranges of about the same size that cover `range`, at most one for each node. `files` are those of the range.
 pub(super) fn divide(range: &KeyRange, files: &Files<'_>, nodes: usize) -> Vec<KeyRange> {
-    let sizes: Vec<_> = files.parts.iter().map(|part| (&part.range.start, part.full.1.bytes)).collect();
+    let sizes: Vec<_> = files.parts.iter().map(|part| (&part.range.start, part.full.entry.bytes)).collect();
     let borders = borders(&sizes, nodes.min(ranges::of_restore(Resources::find().memory_bytes())));
     if !can_spread(borders.len() + 1, nodes) {
         return vec![range.clone()];

@@ -16,10 +16,10 @@ use quorate_base::types::{KeyRange, Timestamp};
 use quorate_client::Kv;
 
 use crate::backup::chain::Chain;
+use crate::backup::choice::{Wanted, WantedKeys};
 use crate::backup::hold::Hold;
-use crate::backup::reader::{Wanted, WantedKeys};
 use crate::backup::recovery::Recovery;
-use crate::backup::{definitions, reader, state, versions};
+use crate::backup::{choice, definitions, state, versions};
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::common::context::Context;
 use crate::commands::common::environment::temporary_directory;
@@ -195,7 +195,7 @@ impl Comparer<'_> {
         let wanted = Wanted { cluster: None, name: None, at: Some(self.to), keys };
         let (folders, warn) =
             (backups.folders(self.context).await?, |warning| self.context.environment.notify(warning));
-        let chain = reader::open(&backups.store, &folders, &wanted, &warn).await.map_err(|error| {
+        let chain = choice::open(&backups.store, &folders, &wanted, &warn).await.map_err(|error| {
             Failure::from(error)
                 .with_context(format!("search {} for the keys {}", backups.place, self.selection.stored))
         })?;

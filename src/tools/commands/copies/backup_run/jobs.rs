@@ -19,12 +19,12 @@ use quorate_base::types::{ClusterId, KeyRange};
 use quorate_client::Snapshots;
 
 use crate::backup::catalog::Folder;
+use crate::backup::choice::{Wanted, WantedKeys};
 use crate::backup::inventory::{Depth, Inventory};
 use crate::backup::proof::{ATTEMPT, PROOF, Proof};
-use crate::backup::reader::{Wanted, WantedKeys};
 use crate::backup::schedule::{Retention, Stock};
 use crate::backup::store::Store;
-use crate::backup::{catalog, reader, running};
+use crate::backup::{catalog, choice, running};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::counted;
@@ -330,7 +330,7 @@ impl<'a> Jobs<'a> {
         };
         let proved = async {
             let chain =
-                reader::open(&store, &stock.folders(), &wanted, &|_| {}).await.map_err(prove::unreadable)?;
+                choice::open(&store, &stock.folders(), &wanted, &|_| {}).await.map_err(prove::unreadable)?;
             self.proving.replace(Some(chain.backups[0].folder.name.clone()..=name.clone()));
             self.remove_abandoned().await;
             prove::prove(
