@@ -46,7 +46,7 @@ use crate::access::{audit, rights};
 use crate::admission::fair_use::Admitted;
 use crate::diagnostics::request_kind::{outcome_of, request_kind};
 use crate::health::space_driver::{while_disk_is_not_full, while_snapshot_fits};
-use crate::host::Host;
+use crate::host::{ClusterView, Host, LocalReplicas};
 use crate::host_cell::HostCell;
 use crate::keys::key_requests::{has_changed, serve_authorized, serve_keys};
 use crate::keys::{key_history, keyspace_driver, standby, transactions};
@@ -99,9 +99,9 @@ async fn answer(node: HostCell, caller: Caller, call: Box<Call>) -> Result<Respo
 /// Checks the caller's level, admits the request and answers it. The rights on keys are checked later, by
 /// `AuthorizedRequest::check`.
 async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Box<Call>) -> Result<Response> {
-    let subject = host.access.subject(&caller.credentials)?;
+    let subject = host.cluster.access.subject(&caller.credentials)?;
     rights::check(&subject, &caller.credentials, &call.request)?;
-    let admitted = host.fair_use.admit(caller, &subject, &mut call).await?;
+    let admitted = host.admission.fair_use.admit(caller, &subject, &mut call).await?;
 
     // Begin the audit records now, because `serve` consumes the call.
     let change = Change::begin(caller, &subject, &call.request);
@@ -110,7 +110,7 @@ async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Box<Call>) ->
     } else {
         Deletion::of_request(caller, &subject, &call.request).map(Box::new)
     };
-    let audited = host.audited_prefixes.begin(caller, &subject, &call, &host.keyspaces);
+    let audited = host.diagnostics.audited_prefixes.begin(caller, &subject, &call, &host.cluster.keyspaces);
 
     let may_wait_long =
         matches!(call.request, Request::Routing(RoutingRequest::Routes(_))) || !call.request.wait().is_zero();
@@ -125,11 +125,11 @@ async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Box<Call>) ->
         audited.end(&answer);
     }
     if let Some(deletion) = deletion {
-        host.deletions.record(*deletion, &answer);
+        host.diagnostics.deletions.record(*deletion, &answer);
     }
 
     // The user may have been deleted meanwhile, or have lost a role. The next attempt is checked with its new rights.
-    if may_wait_long && host.access.subject(&caller.credentials)?.rights != subject.rights {
+    if may_wait_long && host.cluster.access.subject(&caller.credentials)?.rights != subject.rights {
         return Err(Error::unavailable("the answer", "the rights of the user have changed meanwhile; retry"));
     }
     answer
@@ -178,7 +178,7 @@ fn serve<'a>(host: &'a Host, subject: &'a Subject, call: Box<Call>) -> BoxFuture
     if let Some(need) = memory_needed(&call, context) {
         return serve_read(host, call, need, context).boxed();
     }
-    if call.forwarded || !standby::may_refuse(host, &call.request) {
+    if call.forwarded || !standby::may_refuse(&host.cluster, &call.request) {
         return serve_by_kind(host, *call, context);
     }
 
@@ -217,7 +217,7 @@ async fn serve_read(host: &Host, call: Box<Call>, need: Need, context: Context<'
     let bytes_of =
         |answer: &Response| if let Response::Keys(keys) = answer { answer_sizes::bytes(keys) } else { 0 };
 
-    Ok(room::fit(&host.budgets, need, read, bytes_of).await?.answer)
+    Ok(room::fit(&host.admission.budgets, need, read, bytes_of).await?.answer)
 }
 
 /// An async function has the size of its longest branch, which each request would allocate and copy, and each waiting watch
@@ -239,21 +239,25 @@ fn serve_by_kind<'a>(host: &'a Host, call: Call, context: Context<'a>) -> BoxFut
         }
         Request::Admin(request) => serve_admin(host, request, context).map_ok(Response::Admin).boxed(),
         Request::Routing(request) => {
-            serve_routing(host, request, until - deadline / 2).map_ok(Response::Routing).boxed()
+            serve_routing(&host.cluster, request, until - deadline / 2).map_ok(Response::Routing).boxed()
         }
         Request::Raft(route, request) => {
-            serve_raft(host, route, request, deadline).map_ok(Response::Raft).boxed()
+            serve_raft(&host.replicas, route, request, deadline).map_ok(Response::Raft).boxed()
         }
         Request::Internal(request) => serve_internal(host, request, until).map_ok(Response::Internal).boxed(),
     }
 }
 
 /// `wait_until` ends the wait for a change of the routes.
-async fn serve_routing(host: &Host, request: RoutingRequest, wait_until: Instant) -> Result<RoutingResponse> {
+async fn serve_routing(
+    cluster: &ClusterView,
+    request: RoutingRequest,
+    wait_until: Instant,
+) -> Result<RoutingResponse> {
     match request {
-        RoutingRequest::Locate(key) => host.router.locate(&key).map(RoutingResponse::Locate),
+        RoutingRequest::Locate(key) => cluster.router.locate(&key).map(RoutingResponse::Locate),
         RoutingRequest::Routes(since) => {
-            let (upto, routes) = host.router.changes_since(since, wait_until).await;
+            let (upto, routes) = cluster.router.changes_since(since, wait_until).await;
             Ok(RoutingResponse::Routes(upto, routes))
         }
     }
@@ -264,9 +268,9 @@ async fn serve_write(host: &Host, request: KeyRequest, context: Context<'_>) -> 
     // First, so that the errors below reveal nothing to a caller without rights.
     let mut request = AuthorizedRequest::check(context.subject, request)?;
     if let KeyRequest::Write(write) = request.get()
-        && !standby::is_copy(host, &write.kind)
+        && !standby::is_copy(&host.cluster, &write.kind)
     {
-        keyspace_driver::check_buckets(host, write)?;
+        keyspace_driver::check_buckets(&host.cluster, write)?;
     }
 
     let resume_key =
@@ -286,14 +290,14 @@ async fn serve_admin(host: &Host, request: AdminRequest, context: Context<'_>) -
             member_status(host, node, context).await.map(AdminResponse::MemberStatus)
         }
         AdminRequest::DescribeNode => {
-            let facts = host.history.locked().facts.get(&host.identity.node).cloned();
+            let facts = host.diagnostics.history.locked().facts.get(&host.identity.node).cloned();
             Ok(AdminResponse::DescribeNode(facts.and_then(|facts| facts.engine)))
         }
         AdminRequest::Inspect(query) => {
             Ok(AdminResponse::Inspect(Box::new(inspect(host, query, context).await?)))
         }
         AdminRequest::Defrag(request) => defrag(host, request, context).await.map(AdminResponse::Defrag),
-        AdminRequest::CopyAccess => copy_access(host, context).await.map(AdminResponse::CopyAccess),
+        AdminRequest::CopyAccess => copy_access(&host.cluster, context).await.map(AdminResponse::CopyAccess),
         AdminRequest::TransferLeader(transfer) => {
             transfer_leader(host, transfer, context).await?;
             Ok(AdminResponse::TransferLeader)
@@ -304,7 +308,8 @@ async fn serve_admin(host: &Host, request: AdminRequest, context: Context<'_>) -
             Ok(AdminResponse::SplitShard(left, right))
         }
         AdminRequest::AddReplica(add) => {
-            repeat(Repeatable::Change, context, pending(), async || host.check_member(add.node)).await?;
+            repeat(Repeatable::Change, context, pending(), async || host.cluster.check_member(add.node))
+                .await?;
             let change = (add.shard, MembershipChange::Add { node: add.node });
             let shard = change_replicas(host, change, AdminRequest::add_replica(add), context);
             Ok(AdminResponse::AddReplica(shard.await?))
@@ -316,15 +321,18 @@ async fn serve_admin(host: &Host, request: AdminRequest, context: Context<'_>) -
         }
         AdminRequest::Arrange(arrangement) if !context.is_forwarded => {
             // The search for keys in a keyspace needs no rights of the caller.
-            let context = Context::of_node(&host.access, context.until);
+            let context = Context::of_node(&host.cluster.access, context.until);
             keyspace_driver::arrange(host, arrangement, context).await?;
             Ok(AdminResponse::Arrange)
         }
         AdminRequest::Recover(request) => {
-            let coordinator = Coordinator { here: &host.survivor, placement: &host.placement };
+            let coordinator =
+                Coordinator { here: &host.replicas.survivor, placement: &host.cluster.placement };
             Ok(AdminResponse::Recover(Box::new(coordinator.recover(request).boxed().await?)))
         }
-        for_placement => host.placement.serve(for_placement, context.until, context.is_forwarded).await,
+        for_placement => {
+            host.cluster.placement.serve(for_placement, context.until, context.is_forwarded).await
+        }
     }
 }
 
@@ -334,42 +342,42 @@ async fn member_status(host: &Host, node: NodeId, context: Context<'_>) -> Resul
         return host.status(query).await.map(Box::new);
     }
 
-    host.check_member(node)?;
+    host.cluster.check_member(node)?;
     let cluster = Some(host.identity.cluster);
     let call =
         Call { request: AdminRequest::status(query), deadline: context.left(), forwarded: true, cluster };
-    let status = host.channel.node(node).ask(call).await?;
+    let status = host.cluster.channel.node(node).ask(call).await?;
     if status.member.id != node {
         return Err(Error::unavailable(node, "another node responds at its address"));
     }
     Ok(status)
 }
 
-async fn copy_access(host: &Host, context: Context<'_>) -> Result<Box<AccessCopy>> {
-    let table = host.placement.access(context.until).await?.table;
+async fn copy_access(cluster: &ClusterView, context: Context<'_>) -> Result<Box<AccessCopy>> {
+    let table = cluster.placement.access(context.until).await?.table;
     let Subject { user, rights, .. } = context.subject;
     Ok(Box::new(AccessCopy::new(table, user.clone(), rights.level() == Level::Admin)))
 }
 
 async fn defrag(host: &Host, request: DefragRequest, context: Context<'_>) -> Result<DefragAnswer> {
     if request.node == host.identity.node || context.is_forwarded {
-        return Ok(host.defrags.serve(request, context.left()).await);
+        return Ok(host.disk.defrags.serve(request, context.left()).await);
     }
 
-    host.check_member(request.node)?;
+    host.cluster.check_member(request.node)?;
     let cluster = Some(host.identity.cluster);
     let call =
         Call { request: AdminRequest::defrag(request), deadline: context.left(), forwarded: true, cluster };
-    host.channel.node(request.node).ask(call).await
+    host.cluster.channel.node(request.node).ask(call).await
 }
 
 async fn serve_raft(
-    host: &Host,
+    replicas: &LocalReplicas,
     route: Route,
     request: RaftRequest,
     deadline: Duration,
 ) -> Result<RaftResponse> {
-    let registry = &host.registry;
+    let registry = &replicas.registry;
     match request {
         RaftRequest::Vote(request) => {
             let receiver = registry.awaited_receiver(route, deadline.min(REPLICA_CREATION_WAIT)).await?;
@@ -387,44 +395,46 @@ async fn serve_raft(
 
 async fn serve_internal(host: &Host, request: InternalRequest, until: Instant) -> Result<InternalResponse> {
     // The sender has already chosen this node, so the request is not forwarded again.
-    let forwarded = Context { is_forwarded: true, ..Context::of_node(&host.access, until) };
+    let forwarded = Context { is_forwarded: true, ..Context::of_node(&host.cluster.access, until) };
     Ok(match request {
         InternalRequest::Form(_) => {
             return Err(Error::Internal("the formation answers this request".to_string()));
         }
         InternalRequest::Join(join) => InternalResponse::Join(host.join(join, until).await?),
         InternalRequest::ReadPosition(group, confirmation) => {
-            InternalResponse::ReadPosition(host.read_position(group, confirmation).await?)
+            InternalResponse::ReadPosition(host.replicas.read_position(group, confirmation).await?)
         }
         InternalRequest::Placement(command) => {
-            InternalResponse::Placement(host.placement.propose_here(command).await?)
+            InternalResponse::Placement(host.cluster.placement.propose_here(command).await?)
         }
-        InternalRequest::ChangeAccess(expected, changes) => {
-            InternalResponse::ChangeAccess(host.placement.change_access_here(expected, changes).await?)
-        }
+        InternalRequest::ChangeAccess(expected, changes) => InternalResponse::ChangeAccess(
+            host.cluster.placement.change_access_here(expected, changes).await?,
+        ),
         InternalRequest::Report(report) => {
-            InternalResponse::Report(host.placement.report_here(&report).await?)
+            InternalResponse::Report(host.cluster.placement.report_here(&report).await?)
         }
         InternalRequest::CreateReplica(create) => {
-            InternalResponse::CreateReplica(host.create_replica(create).await?)
+            InternalResponse::CreateReplica(host.replicas.create_replica(create).await?)
         }
         InternalRequest::Membership(name) => {
-            let (standing, shard) = host.standing(name).await?;
+            let (standing, shard) = host.replicas.standing(name).await?;
             InternalResponse::Membership(standing, shard)
         }
         InternalRequest::ReplicaLeft(name) => {
-            host.hints.may_have_left(name.replica);
+            host.replicas.hints.may_have_left(name.replica);
             InternalResponse::ReplicaLeft
         }
         InternalRequest::CheckReplica(name, check) => {
-            InternalResponse::CheckReplica(host.checks.check(name, check).await?)
+            InternalResponse::CheckReplica(host.replicas.checks.check(name, check).await?)
         }
-        InternalRequest::History(query) => {
-            InternalResponse::History(Box::new(host.history.locked().part(host.identity.node, &query)))
+        InternalRequest::History(query) => InternalResponse::History(Box::new(
+            host.diagnostics.history.locked().part(host.identity.node, &query),
+        )),
+        InternalRequest::Merge(request) => {
+            InternalResponse::Merge(host.replicas.merges.answer(request).await?)
         }
-        InternalRequest::Merge(request) => InternalResponse::Merge(host.merges.answer(request).await?),
         InternalRequest::Etcd(request) => {
-            InternalResponse::Etcd(host.etcd.ask(*request, &host.budgets.requests, until).await?)
+            InternalResponse::Etcd(host.etcd.ask(*request, &host.admission.budgets.requests, until).await?)
         }
         InternalRequest::ApplyStep(request) => {
             InternalResponse::ApplyStep(transactions::apply_step(host, &request, forwarded).await?)
@@ -440,40 +450,40 @@ async fn serve_internal(host: &Host, request: InternalRequest, until: Instant) -
             InternalResponse::HoldKeys
         }
         InternalRequest::SurveyNode(probed) => {
-            InternalResponse::SurveyNode(Box::new(host.survivor.survey(probed).await?))
+            InternalResponse::SurveyNode(Box::new(host.replicas.survivor.survey(probed).await?))
         }
         InternalRequest::RecoverNode(step) => {
-            host.survivor.step(*step).await?;
+            host.replicas.survivor.step(*step).await?;
             InternalResponse::RecoverNode
         }
         InternalRequest::Clock => InternalResponse::Clock(host.clock.unchecked_ms(), host.clock.median_ms()),
         InternalRequest::Fitness(route) => {
-            let group = route.map(|route| host.registry.receiver(route)).transpose()?;
-            InternalResponse::Fitness(host.fitness.own(group.as_ref()))
+            let group = route.map(|route| host.replicas.registry.receiver(route)).transpose()?;
+            InternalResponse::Fitness(host.cluster.fitness.own(group.as_ref()))
         }
         InternalRequest::LedShards(keys) => InternalResponse::LedShards(host.led_shards(&keys)),
         InternalRequest::QuietHeartbeats(quiet) => {
-            let receiver = |route| host.registry.receiver(route).ok();
-            InternalResponse::QuietHeartbeats(host.heard_lists.answer(&quiet, receiver))
+            let receiver = |route| host.replicas.registry.receiver(route).ok();
+            InternalResponse::QuietHeartbeats(host.replicas.heard_lists.answer(&quiet, receiver))
         }
         InternalRequest::ReadPositions(questions) => {
             let position = |(group, confirmation): (GroupId, _)| {
-                host.registry.shard(group.as_shard()).ok()?.read_position_at_once(confirmation)
+                host.replicas.registry.shard(group.as_shard()).ok()?.read_position_at_once(confirmation)
             };
             InternalResponse::ReadPositions(questions.into_iter().map(position).collect())
         }
         InternalRequest::Terms(routes) => {
-            let term = |route| host.registry.receiver(route).and_then(|group| group.term()).ok();
+            let term = |route| host.replicas.registry.receiver(route).and_then(|group| group.term()).ok();
             InternalResponse::Terms(routes.into_iter().map(term).collect())
         }
     })
 }
 
 async fn transfer_leader(host: &Host, transfer: TransferLeader, context: Context<'_>) -> Result<()> {
-    let outcome = match host.registry.group(transfer.group) {
+    let outcome = match host.replicas.registry.group(transfer.group) {
         // Nothing is left to do, if a majority confirms that this node leads. The request may be a repetition.
         Ok(group) if transfer.to == Some(host.identity.node) && group.leading().is_ok() => {
-            host.read_position(transfer.group, None).await.map(drop)
+            host.replicas.read_position(transfer.group, None).await.map(drop)
         }
         Ok(group) => group.transfer_leader(transfer.to).await,
         Err(error) => Err(error),
@@ -504,14 +514,18 @@ async fn change_replicas(
     // The local replica's descriptor of the shard, if it already lists the replica to add.
     let with_added = || {
         let is_added = |replica: &shard::Replica| change == MembershipChange::Add { node: replica.node };
-        host.registry.descriptor(shard.group()).ok().filter(|known| known.replicas.iter().any(is_added))
+        host.replicas
+            .registry
+            .descriptor(shard.group())
+            .ok()
+            .filter(|known| known.replicas.iter().any(is_added))
     };
     let was_missing = with_added().is_none();
 
     let attempts = AtomicUsize::new(0);
     let attempt = async || {
         attempts.fetch_add(1, Ordering::Relaxed);
-        let outcome = host.changes.change(shard.group(), change).await;
+        let outcome = host.replicas.changes.change(shard.group(), change).await;
         host.or_forward(outcome, shard.group(), request.clone(), context).await
     };
 
@@ -537,7 +551,7 @@ impl Service for HostCell {
         }
 
         let host = self.get()?;
-        let subject = host.access.subject(&caller.credentials);
+        let subject = host.cluster.access.subject(&caller.credentials);
         let admitted = subject.and_then(|subject| rights::check_level(&subject, level));
         audit::refusal(caller, RequestKind::Control, &admitted);
         admitted
@@ -553,8 +567,8 @@ impl Service for HostCell {
         requests: BoxStream<'static, AppendRequest>,
     ) -> BoxStream<'static, Result<AppendResponse>> {
         let found = self.get().and_then(|host| {
-            let group = host.registry.receiver(route)?;
-            Ok((group, Arc::clone(&host.space)))
+            let group = host.replicas.registry.receiver(route)?;
+            Ok((group, Arc::clone(&host.disk.space)))
         });
 
         match found {
@@ -571,8 +585,9 @@ impl Service for HostCell {
         chunks: BoxStream<'static, Result<Bytes>>,
     ) -> BoxFuture<'static, Result<Vote>> {
         let found = self.get().and_then(|host| {
-            let group = host.registry.receiver(header.route)?;
-            let chunks = while_snapshot_fits(Arc::clone(&host.space), &group, &header, host.started, chunks)?;
+            let group = host.replicas.registry.receiver(header.route)?;
+            let chunks =
+                while_snapshot_fits(Arc::clone(&host.disk.space), &group, &header, host.started, chunks)?;
             Ok((group, chunks))
         });
 
@@ -584,7 +599,7 @@ impl Service for HostCell {
     }
 
     fn disk_space(&self) -> Option<DiskSpace> {
-        self.get().ok().map(|host| host.space.disk_space())
+        self.get().ok().map(|host| host.disk.space.disk_space())
     }
 
     fn full_nodes(&self) -> Vec<String> {

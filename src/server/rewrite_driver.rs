@@ -115,12 +115,13 @@ impl From<EngineError> for Interruption {
 pub(crate) async fn run(node: HostCell, target: RewriteTarget, stop: CancellationToken) -> TaskResult {
     let host = node.get()?;
     let mut rewriter = Rewriter::new(host, target, stop.clone());
-    host.space.set_outlook(Outlook::Unknown);
+    host.disk.space.set_outlook(Outlook::Unknown);
 
     let mut checked_at = Instant::now();
     while stop.run_until_cancelled(sleep(TICK)).await.is_some() {
-        let request = host.defrags.waiting();
-        let is_any_low = host.space.is_nearly_low() || host.space.others_low() || rewriter.shortage.is_some();
+        let request = host.disk.defrags.waiting();
+        let is_any_low =
+            host.disk.space.is_nearly_low() || host.disk.space.others_low() || rewriter.shortage.is_some();
         let interval = if is_any_low { LOW_CHECK_INTERVAL } else { CHECK_INTERVAL };
         if request.is_none() && checked_at.elapsed() < interval {
             continue;
@@ -138,8 +139,8 @@ pub(crate) async fn run(node: HostCell, target: RewriteTarget, stop: Cancellatio
         if let Some(request) = request {
             answer.engine_bytes = rewriter.footprint().await.engine_bytes;
             let directory = rewriter.target.directory.clone();
-            host.space.set_parts(offload(move || disk_parts::measure(&directory)).await);
-            host.defrags.answer(request.last_ticket, answer);
+            host.disk.space.set_parts(offload(move || disk_parts::measure(&directory)).await);
+            host.disk.defrags.answer(request.last_ticket, answer);
         }
     }
     Ok(())
@@ -150,7 +151,7 @@ async fn raise_floors(host: &Host, replica: Replica) {
     let until = Instant::now() + RAISE_TIME_MAX;
     let raising = async {
         reach(host, &replica, replica.time_ago(IDLE_TIME), until).await?;
-        catch_up(replica.group(), &host.channel).await
+        catch_up(replica.group(), &host.cluster.channel).await
     };
     let _ = timeout_at(until, raising).await;
 }
@@ -176,19 +177,20 @@ impl<'a> Rewriter<'a> {
     /// Returns the gained bytes, or `None` if no rewrite is due.
     async fn check(&mut self, occasion: Occasion) -> Result<Option<u64>, Interruption> {
         // On a low disk, the buffer empties itself, and the leaders raise their floors.
-        if occasion != Occasion::Periodic && !self.host.space.is_low() {
+        if occasion != Occasion::Periodic && !self.host.disk.space.is_low() {
             self.shrink_buffer().await?;
         }
 
         let footprint = self.footprint().await;
-        let sizes = self.host.registry.shards().into_iter().map(|replica| replica.reader().row().size);
+        let sizes =
+            self.host.replicas.registry.shards().into_iter().map(|replica| replica.reader().row().size);
         let current_bytes = current_bytes(sizes.fold(Size::default(), Size::with));
         let on_data_disk = self.on_data_disk(footprint).await;
         self.update_outlook(&on_data_disk, current_bytes);
 
         let at_best = footprint.verdict(current_bytes, occasion);
         self.maybe_lend_reserve(&footprint, at_best).await?;
-        if at_best != Verdict::NotWorthwhile || footprint.is_low || self.host.space.others_low() {
+        if at_best != Verdict::NotWorthwhile || footprint.is_low || self.host.disk.space.others_low() {
             self.raise_idle_shards().await;
         }
         if at_best != Verdict::Rewrite {
@@ -201,7 +203,7 @@ impl<'a> Rewriter<'a> {
         if verdict != Verdict::Rewrite {
             self.wanted = None;
             let has_old_versions = stored_bytes > current_bytes / 2 * 3;
-            let old_versions = Obstacle::OldVersions(self.host.space.recovers_within());
+            let old_versions = Obstacle::OldVersions(self.host.disk.space.recovers_within());
             return if has_old_versions {
                 Err(Interruption::Obstacle(old_versions))
             } else {
@@ -223,11 +225,11 @@ impl<'a> Rewriter<'a> {
             kind: self.target.kind,
             engine_bytes: offload(move || engine.file_bytes()).await,
             free_bytes: offload(move || DiskFiles.free_bytes(&directory).unwrap_or(0)).await,
-            reserve_bytes: self.host.space.reserve_bytes(),
-            is_low: self.host.space.is_low(),
+            reserve_bytes: self.host.disk.space.reserve_bytes(),
+            is_low: self.host.disk.space.is_low(),
             last_copy: self.last_copy,
             failed_copy: self.failed_copy,
-            has_shards: !self.host.registry.shards().is_empty(),
+            has_shards: !self.host.replicas.registry.shards().is_empty(),
         }
     }
 
@@ -248,7 +250,7 @@ impl<'a> Rewriter<'a> {
     }
 
     fn update_outlook(&mut self, footprint: &Footprint, current_bytes: u64) {
-        let space = &self.host.space;
+        let space = &self.host.disk.space;
         if !footprint.is_low {
             self.shortage = None;
             return space.set_outlook(Outlook::Unknown);
@@ -266,7 +268,7 @@ impl<'a> Rewriter<'a> {
     }
 
     async fn raise_idle_shards(&mut self) {
-        let mut led = self.host.registry.shards_where(|replica| replica.leads());
+        let mut led = self.host.replicas.registry.shards_where(|replica| replica.leads());
         led.retain(|replica| self.host.check_space_of(replica, DiskSpace::Low).is_ok());
         self.idle_shards.raise(led).await;
     }
@@ -274,9 +276,9 @@ impl<'a> Rewriter<'a> {
     /// A follower can fill its disk completely before its replicas have left.
     async fn maybe_lend_reserve(&self, footprint: &Footprint, at_best: Verdict) -> Result<(), EngineError> {
         if !footprint.is_low || footprint.has_shards || at_best == Verdict::NotWorthwhile {
-            self.host.space.lend_reserve(false);
+            self.host.disk.space.lend_reserve(false);
         } else if matches!(at_best, Verdict::NoSpace { .. }) {
-            self.host.space.lend_reserve(true);
+            self.host.disk.space.lend_reserve(true);
             let engine = Arc::clone(&self.engine);
             offload(move || engine.release_reserve()).await?;
         }
@@ -286,7 +288,7 @@ impl<'a> Rewriter<'a> {
     /// Ends a check without a rewrite. That is an obstacle, unless none is needed.
     fn decline(&mut self, verdict: Verdict) -> Result<Option<u64>, Interruption> {
         self.wanted = None;
-        let obstacle = match (self.host.space.recovers_within(), verdict) {
+        let obstacle = match (self.host.disk.space.recovers_within(), verdict) {
             (Some(wait), _) => Some(Obstacle::OldVersions(Some(wait))),
             (None, Verdict::TooLarge) => Some(Obstacle::TooLarge),
             (None, Verdict::NoSpace { missing_bytes }) => Some(Obstacle::NoSpace { missing_bytes }),
@@ -326,7 +328,7 @@ impl<'a> Rewriter<'a> {
     /// Removes the files of the buffer, except those with versions that are still kept.
     async fn shrink_buffer(&mut self) -> Result<(), Interruption> {
         let host = self.host;
-        let shards = host.registry.shards();
+        let shards = host.replicas.registry.shards();
         for some in shards.chunks(RAISED_AT_ONCE) {
             let raising: Vec<_> = some.iter().map(|replica| raise_floors(host, replica.clone())).collect();
             self.stop.run_until_cancelled(join_all(raising)).await.ok_or(Interruption::Stop)?;
@@ -359,7 +361,7 @@ impl<'a> Rewriter<'a> {
     fn is_due(&mut self, stored_bytes: u64) -> bool {
         let delay = CHECK_INTERVAL * (1 + self.host.identity.node.0 % DELAYS) as u32;
         let has_waited = Plateau::update(&mut self.wanted, stored_bytes) >= delay;
-        (self.host.space.is_nearly_low() || has_waited) && !self.has_failed_recently()
+        (self.host.disk.space.is_nearly_low() || has_waited) && !self.has_failed_recently()
     }
 
     fn has_failed_recently(&self) -> bool {
@@ -394,11 +396,11 @@ impl<'a> Rewriter<'a> {
             engine.rewrite_some(free_bytes_min).map(|is_done| is_done.then_some(()))
         };
 
-        self.host.space.set_rewriting(true);
+        self.host.disk.space.set_rewriting(true);
         let copied = self.in_steps(step).await;
         let engine = Arc::clone(&self.engine);
         offload(move || engine.cancel_rewrite()).await;
-        self.host.space.set_rewriting(false);
+        self.host.disk.space.set_rewriting(false);
         copied
     }
 
@@ -433,7 +435,8 @@ impl<'a> Rewriter<'a> {
     ) -> Result<Result<T, E>, Interruption> {
         while !self.stop.is_cancelled() {
             let step = step.clone();
-            let result = if self.host.space.is_low() { offload(step).await } else { background(step).await };
+            let result =
+                if self.host.disk.space.is_low() { offload(step).await } else { background(step).await };
             if let Some(result) = result.transpose() {
                 return Ok(result);
             }

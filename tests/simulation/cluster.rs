@@ -235,11 +235,11 @@ impl Cluster {
                         registry: Arc::clone(&stores.registry),
                         engine,
                         wal: stores.wal(),
-                        members: Arc::clone(&host.members),
-                        placement: host.placement.clone(),
-                        access: Arc::clone(&host.access),
+                        members: Arc::clone(&host.cluster.members),
+                        placement: host.cluster.placement.clone(),
+                        access: Arc::clone(&host.cluster.access),
                         checkpoints: stores.checkpoints.clone(),
-                        merges: host.merges.clone(),
+                        merges: host.replicas.merges.clone(),
                         life: Lifetime::current().expect("a node has a life"),
                     });
                     spawn(lists.run(handler.clone(), clock));

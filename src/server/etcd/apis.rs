@@ -103,7 +103,7 @@ impl EtcdApis {
         }
         let node = self.0.host.get().ok()?;
         let mut tenants = names_beginning(host).map(Keyspace::for_etcd).filter(Keyspace::is_of_tenant);
-        tenants.any(|tenant| node.keyspaces.usable(&tenant).is_some()).then_some(WITHOUT_DOMAIN)
+        tenants.any(|tenant| node.cluster.keyspaces.usable(&tenant).is_some()).then_some(WITHOUT_DOMAIN)
     }
 
     /// The name of the keyspace that the name of a host chooses; `None` for the keyspace `etcd`.
@@ -117,19 +117,20 @@ impl EtcdApis {
     /// [`Error::NoKeyspace`] if clients of etcd cannot use it.
     pub(crate) async fn find(&self, name: &KeyspaceName) -> Result<Keyspace> {
         let host = self.0.host.get()?;
-        let found = host.keyspaces.find(name, &host.placement, Instant::now() + FIND_MAX).await?;
+        let found =
+            host.cluster.keyspaces.find(name, &host.cluster.placement, Instant::now() + FIND_MAX).await?;
         if found.is_for_etcd() { Ok(found) } else { Err(Error::NoKeyspace { name: name.to_string() }) }
     }
 
     /// Whether a caller has any right in a keyspace, which need not exist.
     pub(crate) fn may_use(&self, caller: &Caller, keyspace: &Keyspace) -> bool {
-        let subject = self.0.host.get().and_then(|host| host.access.subject(&caller.credentials));
+        let subject = self.0.host.get().and_then(|host| host.cluster.access.subject(&caller.credentials));
         subject.is_ok_and(|subject| has_any(&subject.rights, keyspace))
     }
 
     /// Whether a keyspace that was found has not been deleted since then.
     pub(crate) fn still_exists(&self, name: &KeyspaceName) -> bool {
-        self.0.host.get().is_ok_and(|host| !host.keyspaces.is_deleted(name))
+        self.0.host.get().is_ok_and(|host| !host.cluster.keyspaces.is_deleted(name))
     }
 
     /// Publishes the address of this node in all keyspaces, for their lists of members.
@@ -159,7 +160,7 @@ impl EtcdApis {
         let Ok(host) = self.0.host.get() else {
             return Vec::new();
         };
-        let existing = host.keyspaces.for_etcd().into_iter().filter(|known| !known.retired);
+        let existing = host.cluster.keyspaces.for_etcd().into_iter().filter(|known| !known.retired);
         existing.map(|known| known.keyspace).filter(|it| !published.contains(&it.name)).collect()
     }
 }

@@ -13,15 +13,16 @@ impl EtcdApi {
         let Ok(host) = self.host() else {
             return Ok(());
         };
-        let subject = host.access.subject(&caller.credentials).ok();
+        let subject = host.cluster.access.subject(&caller.credentials).ok();
         let Some(subject) = subject.filter(|subject| subject.rights.level() >= Level::Operate) else {
             return Ok(());
         };
 
         let is_known = caller.credentials != Credentials::Plaintext;
         let change = is_known.then(|| Change::of(caller, &subject, "Defragment".to_owned()));
-        let ticket = host.defrags.request(false);
-        let obstacle = if host.space.is_low() { host.defrags.wait(ticket).await.obstacle } else { None };
+        let ticket = host.disk.defrags.request(false);
+        let obstacle =
+            if host.disk.space.is_low() { host.disk.defrags.wait(ticket).await.obstacle } else { None };
 
         let result = obstacle.map_or(Ok(()), Err);
         if let Some(change) = change {

@@ -83,7 +83,7 @@ impl StoredKeys {
 
     /// The revision of a keyspace that has none stored.
     pub(super) fn first_revision(&self) -> Result<i64> {
-        let shard = self.host()?.locate_shard(&self.0.token);
+        let shard = self.host()?.cluster.locate_shard(&self.0.token);
         let shard = shard.ok_or_else(|| self.unavailable("its shard is not known"))?;
         Ok(names::first_revision(shard.epoch))
     }
@@ -113,7 +113,7 @@ impl StoredKeys {
     /// Fails if the keyspace is known to be deleted.
     pub(super) fn check_not_deleted(&self) -> Result<()> {
         let name = &self.0.keyspace.name;
-        match self.host()?.keyspaces.is_deleted(name) {
+        match self.host()?.cluster.keyspaces.is_deleted(name) {
             true => Err(Error::NoKeyspace { name: name.to_string() }),
             false => Ok(()),
         }
@@ -121,7 +121,7 @@ impl StoredKeys {
 
     /// The local replica of the keyspace's shard.
     pub(super) fn replica(&self) -> Result<Replica> {
-        self.host()?.registry.shard_of(&self.0.token)
+        self.host()?.replicas.registry.shard_of(&self.0.token)
     }
 
     /// The same replica, if it leads.
@@ -176,7 +176,8 @@ impl StoredKeys {
     /// Whether a range has any key.
     pub(super) async fn has_any(&self, range: KeyRange, until: Instant) -> Result<bool> {
         let host = self.host()?;
-        has_keys(host, self.0.keyspace.stored_range(&range), Context::of_node(&host.access, until)).await
+        has_keys(host, self.0.keyspace.stored_range(&range), Context::of_node(&host.cluster.access, until))
+            .await
     }
 
     /// Reads the newest version of a key from the leader.
@@ -297,7 +298,7 @@ fn without_prefix(page: Page, keyspace: &Keyspace) -> Page {
 
 /// Makes a request for stored keys.
 async fn ask<A>(host: &Host, request: TypedRequest<A, KeyRequest>, until: Instant) -> Result<A> {
-    ask_keys(host, request, Context::of_node(&host.access, until)).await
+    ask_keys(host, request, Context::of_node(&host.cluster.access, until)).await
 }
 
 #[cfg(test)]

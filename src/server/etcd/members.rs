@@ -63,7 +63,7 @@ impl EtcdApi {
         addresses.insert(self.host()?.identity.node, self.0.url.clone());
         // All ports of a node use TLS, or none.
         let scheme = self.0.url.split("://").next().unwrap_or("http");
-        let members = self.host()?.members.list().into_iter().map(|member| Member {
+        let members = self.host()?.cluster.members.list().into_iter().map(|member| Member {
             id: member.id.0,
             name: member.name,
             peer_ur_ls: vec![format!("{scheme}://{}", member.node_address)],
@@ -91,13 +91,13 @@ impl EtcdApi {
 
     /// Whether this node has too little disk space for puts.
     pub(crate) fn is_short_of_space(&self) -> bool {
-        self.host().is_ok_and(|host| host.space.disk_space() < DiskSpace::Enough)
+        self.host().is_ok_and(|host| host.disk.space.disk_space() < DiskSpace::Enough)
     }
 
     /// Whether the keyspace has reached its limit.
     pub(crate) fn is_full(&self) -> bool {
         let is_own = |full: &FullKeyspace| full.prefix == self.0.keys.keyspace().prefix;
-        self.host().is_ok_and(|host| host.fair_use.full_keyspaces().iter().any(is_own))
+        self.host().is_ok_and(|host| host.admission.fair_use.full_keyspaces().iter().any(is_own))
     }
 
     /// The release of etcd that the node reports. Clients choose features by it.

@@ -177,14 +177,14 @@ impl EtcdApi {
         let host = self.host()?;
         let checked = async {
             if is_token(password) {
-                let subject = host.access.subject(&Credentials::Token(TokenHash::of(password)))?;
+                let subject = host.cluster.access.subject(&Credentials::Token(TokenHash::of(password)))?;
                 return match subject.name == user {
                     true => Ok(password.to_owned()),
                     false => Err(refused(user, "the token is another user's")),
                 };
             }
             let address = caller.address.map(|address| address.ip());
-            self.0.passwords.check(user, address, host.access.password(user)?, password).await
+            self.0.passwords.check(user, address, host.cluster.access.password(user)?, password).await
         };
         let checked = checked.await;
         audit::refusal(caller, RequestKind::Control, &checked);
@@ -199,14 +199,14 @@ impl EtcdApi {
         until: Instant,
     ) -> Result<Admitted<'_>> {
         let host = self.host()?;
-        let subject = host.access.subject(&caller.credentials)?;
+        let subject = host.cluster.access.subject(&caller.credentials)?;
         let origin = match self.is_of_tenant() {
             true => origin_of_tenant(&self.0.keys.keyspace().prefix),
             false => origin_of(caller, &subject),
         };
         let left = until.saturating_duration_since(Instant::now());
         let applicant = Applicant { origin, client: Some((caller, &subject)) };
-        Ok(host.fair_use.wait_for_admission(applicant, operations, left).await?.0)
+        Ok(host.admission.fair_use.wait_for_admission(applicant, operations, left).await?.0)
     }
 
     /// Logs a deletion that was made in this revision, if it names a range.
@@ -219,7 +219,7 @@ impl EtcdApi {
     ) {
         if deleted > 0
             && !delete.range_end.is_empty()
-            && let Ok(subject) = self.host().and_then(|host| host.access.subject(&caller.credentials))
+            && let Ok(subject) = self.host().and_then(|host| host.cluster.access.subject(&caller.credentials))
         {
             let range = names::requested_range(&delete.key, &delete.range_end);
             Deletion::new(caller, &subject, self.0.keys.keyspace().name.as_str(), range)
@@ -233,10 +233,10 @@ impl EtcdApi {
         caller: &'a Caller,
         command: &EtcdCommand,
     ) -> Option<Box<AuditedEtcdWrite<'a>>> {
-        let host = self.host().ok().filter(|host| !host.audited_prefixes.is_empty())?;
+        let host = self.host().ok().filter(|host| !host.diagnostics.audited_prefixes.is_empty())?;
         let (subject, keyspace) =
-            (host.access.subject(&caller.credentials).ok()?, self.0.keys.keyspace().name.clone());
-        Some(host.audited_prefixes.begin_etcd(caller, &subject, keyspace, command.clone()))
+            (host.cluster.access.subject(&caller.credentials).ok()?, self.0.keys.keyspace().name.clone());
+        Some(host.diagnostics.audited_prefixes.begin_etcd(caller, &subject, keyspace, command.clone()))
     }
 
     /// Counts a transaction with comparisons. If they have failed, the key of the first one stands for all.
@@ -244,7 +244,7 @@ impl EtcdApi {
         if let (Some(compare), Ok(host)) = (txn.compare.first(), self.host()) {
             let failed =
                 (!has_succeeded).then(|| self.0.keys.keyspace().with_prefix(&names::record(&compare.key)));
-            host.conditions.count(failed.as_ref());
+            host.diagnostics.conditions.count(failed.as_ref());
         }
     }
 
@@ -295,12 +295,12 @@ impl EtcdApi {
         let check = || host.readiness.check_majority(anchor);
         check()?;
         let lost = host.readiness.majority_lost(check);
-        let context = Context::of_node(&host.access, until);
+        let context = Context::of_node(&host.cluster.access, until);
         let request = &request;
         let forwarded = || InternalRequest::etcd(Box::new(request.clone()));
         let here = |replica: Replica| async move {
             replica.group().leading()?;
-            host.etcd.ask(request.clone(), &host.budgets.requests, until).await
+            host.etcd.ask(request.clone(), &host.admission.budgets.requests, until).await
         };
         match repeat(Repeatable::Change, context, lost, || host.answer(anchor, forwarded, context, here))
             .await?
@@ -319,15 +319,15 @@ impl EtcdApi {
     /// Creates the keyspace `etcd` at the first request. All others must exist.
     pub(super) async fn ensure_keyspace(&self, until: Instant) -> Result<()> {
         let (host, keyspace) = (self.host()?, self.0.keys.keyspace());
-        if host.keyspaces.usable(keyspace).is_some() {
+        if host.cluster.keyspaces.usable(keyspace).is_some() {
             return Ok(());
         }
         if keyspace.is_of_tenant() {
             return Err(Error::NoKeyspace { name: keyspace.name.to_string() });
         }
         let create = Arrangement::CreateKeyspace(Keyspace::clone(keyspace));
-        keyspace_driver::arrange(host, create, Context::of_node(&host.access, until)).await?;
-        match host.keyspaces.usable(keyspace) {
+        keyspace_driver::arrange(host, create, Context::of_node(&host.cluster.access, until)).await?;
+        match host.cluster.keyspaces.usable(keyspace) {
             Some(_) => Ok(()),
             None => Err(self.0.keys.unavailable("it has just been created")),
         }

@@ -23,7 +23,7 @@ impl EtcdApi {
         needs: impl FnOnce() -> N,
     ) -> Result<Option<Arc<Subject>>> {
         let keyspace = self.0.keys.keyspace();
-        let checked = self.host()?.access.subject(&caller.credentials).and_then(|subject| {
+        let checked = self.host()?.cluster.access.subject(&caller.credentials).and_then(|subject| {
             let (rights, whole) = (&subject.rights, keyspace.range());
             if rights.has_range(KeyAccess::Read, &whole) && rights.has_range(KeyAccess::Write, &whole) {
                 return Ok(None);
@@ -50,7 +50,7 @@ impl EtcdApi {
 
     /// Logs that the writer has found foreign keys.
     pub(crate) fn log_foreign_lease(&self, caller: &Caller) {
-        let subject = self.host().and_then(|host| host.access.subject(&caller.credentials));
+        let subject = self.host().and_then(|host| host.cluster.access.subject(&caller.credentials));
         let refused =
             subject.and_then(|subject| Err::<(), _>(self.denied(&subject, "use all keys of the lease")));
         audit::refusal(caller, RequestKind::Control, &refused);

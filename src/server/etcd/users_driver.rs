@@ -32,7 +32,7 @@ impl EtcdApi {
         if caller.credentials == Credentials::Plaintext {
             return Err(rights::users_need_tls());
         }
-        let subject = self.host()?.access.subject(&caller.credentials);
+        let subject = self.host()?.cluster.access.subject(&caller.credentials);
         let checked =
             subject.and_then(|subject| rights::check_level(&subject, Level::Admin).map(|()| subject));
         audit::refusal(caller, RequestKind::Control, &checked);
@@ -69,7 +69,7 @@ impl EtcdApi {
         loop {
             let (steps, next) = (users.steps(change)?, users.after(change, number + 1)?);
             let before = users.table;
-            match self.host()?.placement.change_access(number, steps, until).await {
+            match self.host()?.cluster.placement.change_access(number, steps, until).await {
                 Ok(PlacementAnswer::Recorded) => return Ok(concerns_callers(&before, &next)),
                 Ok(_outdated) => {}
                 Err(refusal @ Error::Invalid { .. }) => return Err(refusal.into()),
@@ -85,7 +85,7 @@ impl EtcdApi {
 
     /// Also returns the number of their last change.
     async fn read_users(&self, until: Instant) -> Result<(Users, u64)> {
-        let overview = self.host()?.placement.access(until).await?;
+        let overview = self.host()?.cluster.placement.access(until).await?;
         Ok((
             Users { table: overview.table, keyspace: Keyspace::clone(self.0.keys.keyspace()) },
             overview.number,
@@ -95,7 +95,8 @@ impl EtcdApi {
     async fn wait_for_nodes(&self, until: Instant) {
         let Ok(host) = self.host() else { return };
         let end = (Instant::now() + CONFIRMED_MAX).min(until - ANSWER_MARGIN);
-        while Instant::now() < end && !host.placement.access(end).await.is_ok_and(|it| it.pending.is_empty())
+        while Instant::now() < end
+            && !host.cluster.placement.access(end).await.is_ok_and(|it| it.pending.is_empty())
         {
             sleep(POLL_INTERVAL).await;
         }

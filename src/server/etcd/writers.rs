@@ -125,8 +125,11 @@ impl Writers {
     /// Starts and ends tasks after changes of keyspaces, leaders and shards. A writer ends when its queue has no sender.
     fn check(&mut self) {
         let Ok(host) = self.host.get() else { return };
-        let definitions = host.keyspaces.for_etcd();
-        self.jobs.running.lock().retain(|name, queue| !queue.is_closed() && !host.keyspaces.is_deleted(name));
+        let definitions = host.cluster.keyspaces.for_etcd();
+        self.jobs
+            .running
+            .lock()
+            .retain(|name, queue| !queue.is_closed() && !host.cluster.keyspaces.is_deleted(name));
 
         for Definition { keyspace, retired } in definitions {
             let keys = self.keys(keyspace);

@@ -52,7 +52,7 @@ pub(crate) async fn run(node: HostCell, stop: CancellationToken) -> TaskResult {
         passed_on.locked().retain(|(since, _)| since.elapsed() < PASSED_ON_FOR);
 
         let mut before = std::mem::take(&mut shards);
-        for replica in host.registry.shards_where(Replica::leads) {
+        for replica in host.replicas.registry.shards_where(Replica::leads) {
             let Ok(term) = replica.group().leading() else { continue };
             let leadership = (replica.group().replica(), term);
             shards.insert(

@@ -28,7 +28,7 @@ pub(crate) async fn serve(host: &Host, wanted: KeyHistory, context: Context<'_>)
         return Err(of_etcd_clients());
     }
     // The timestamps of a shard need a level that a reader may lack.
-    let context = Context::of_node(&host.access, context.until);
+    let context = Context::of_node(&host.cluster.access, context.until);
     loop {
         match read(host, &wanted, context).await {
             // The floor jumps at a merge, at the end of a hold, and at the first write after a pause.

@@ -40,7 +40,7 @@ use quorate_storage::shard::repetition;
 
 use crate::access::rights::AuthorizedRequest;
 use crate::admission::growth::Growth;
-use crate::host::Host;
+use crate::host::{Disk, Host};
 use crate::keys::transactions::Extent;
 use crate::keys::{scan_part, transactions, watch_shard};
 use crate::memory::abandoned::Waiting;
@@ -87,7 +87,11 @@ pub(crate) fn serve_authorized<'a>(
         | KeyRequest::HoldHistory(_) => Repeatable::Read,
     };
 
-    let budget = if context.is_forwarded { &host.budgets.forwarded_requests } else { &host.budgets.requests };
+    let budget = if context.is_forwarded {
+        &host.admission.budgets.forwarded_requests
+    } else {
+        &host.admission.budgets.requests
+    };
     let waiting =
         if let KeyRequest::Write(write) = &mut request { Waiting::for_write(budget, write) } else { None };
 
@@ -101,7 +105,7 @@ pub(crate) fn serve_authorized<'a>(
         if let (KeyRequest::Write(write), KeyResponse::Write(answer, _)) = (&request, &response)
             && !context.is_forwarded
         {
-            host.conditions.count_write(write, answer);
+            host.diagnostics.conditions.count_write(write, answer);
         }
         match &request {
             KeyRequest::Write(write) => with_numbers(host, write, response, context).await,
@@ -114,9 +118,9 @@ pub(crate) fn serve_authorized<'a>(
 fn check_available(host: &Host, request: &KeyRequest) -> Result<()> {
     if let KeyRequest::Write(write) = request {
         if write.has_ranges() {
-            transactions::check_ranges(host, write)?;
+            transactions::check_ranges(&host.cluster, write)?;
         }
-        if write.has_bounds() && !host.members.all_support(BOUND_FEATURE_LEVEL) {
+        if write.has_bounds() && !host.cluster.members.all_support(BOUND_FEATURE_LEVEL) {
             let reason = "not all nodes are known to support it; upgrade them, then retry";
             return Err(Error::unavailable("an addition with a bound", reason));
         }
@@ -132,7 +136,7 @@ async fn serve_batch(host: &Host, get: BatchGet, context: Context<'_>) -> Result
     }
 
     if get.delays_writes
-        && host.members.all_support(BOUND_FEATURE_LEVEL)
+        && host.cluster.members.all_support(BOUND_FEATURE_LEVEL)
         && !is_injected("hot-key-not-delayed")
     {
         delay_writes(host, &get.keys, context).boxed().await;
@@ -153,7 +157,7 @@ async fn delay_writes(host: &Host, keys: &[Key], context: Context<'_>) {
     let writable = keys.iter().filter(|key| context.subject.rights.has_key(KeyAccess::Write, key));
     let mut parts: BTreeMap<Option<ShardId>, Vec<Key>> = BTreeMap::new();
     for key in writable {
-        parts.entry(host.locate_shard(key).map(|shard| shard.id)).or_default().push(key.clone());
+        parts.entry(host.cluster.locate_shard(key).map(|shard| shard.id)).or_default().push(key.clone());
     }
     let parts: Vec<Vec<Key>> = parts.into_values().collect();
 
@@ -240,7 +244,7 @@ async fn attempt(host: &Host, request: &KeyRequest, context: Context<'_>) -> Res
         maybe_preempt().await;
         match replica.group().leading() {
             Err(error @ Error::NotLeader { leader: Some(_), .. })
-                if !context.is_forwarded && needs_leader(host, &replica, request) =>
+                if !context.is_forwarded && needs_leader(&host.disk, &replica, request) =>
             {
                 return Local::OrAtLeader(Err(error));
             }
@@ -261,17 +265,17 @@ async fn attempt(host: &Host, request: &KeyRequest, context: Context<'_>) -> Res
 /// Whether only the leader can answer. It answers linearizable reads too while the disk here is full: then this replica
 /// accepts no entries and might wait forever for the read position. And only a leader can start a lasting consistent
 /// snapshot on a shard without recent writes.
-fn needs_leader(host: &Host, replica: &Replica, request: &KeyRequest) -> bool {
+fn needs_leader(disk: &Disk, replica: &Replica, request: &KeyRequest) -> bool {
     match request.read_kind() {
         None => true,
         Some(ReadKind::Follower) => {
             matches!(request, KeyRequest::WatchShard(_))
-                && (host.space.disk_space() == DiskSpace::Full || replica.is_lagging())
+                && (disk.space.disk_space() == DiskSpace::Full || replica.is_lagging())
         }
         Some(ReadKind::Linearizable | ReadKind::MaxStaleness(_) | ReadKind::After(_) | ReadKind::At(_)) => {
             let needs_fresh_timestamp =
                 matches!(request, KeyRequest::Scan(scan) if replica.needs_fresh_timestamp(scan));
-            needs_fresh_timestamp || host.space.disk_space() == DiskSpace::Full
+            needs_fresh_timestamp || disk.space.disk_space() == DiskSpace::Full
         }
     }
 }
@@ -447,7 +451,7 @@ async fn hold_all(
     // Only a delay waits for the writes in progress.
     let wait_max = if action == HoldAction::DelayWrites { HOLD_MAX } else { HOLD_MAX / 2 };
     let until = Instant::now() + wait_max.min(context.left() / 2);
-    let context = Context::of_node(&host.access, until);
+    let context = Context::of_node(&host.cluster.access, until);
     let holds = parts.iter().map(|keys| HoldKeys { read, keys: keys.clone(), action });
     let _ = timeout_at(until, join_all(holds.map(|hold| transactions::hold(host, hold, context)))).await;
 }
@@ -471,7 +475,7 @@ pub(crate) async fn has_changed(
 /// Reads the keys that have no result yet from all their shards concurrently.
 async fn read_missing(host: &Host, batch: &Mutex<BatchRead>, context: Context<'_>) -> Result<()> {
     let groups = batch.locked().groups(|key| {
-        let shard = host.locate_shard(key);
+        let shard = host.cluster.locate_shard(key);
         Some(shard.map_or_else(|| KeyRange::of_key(key), |shard| shard.range))
     });
 
@@ -506,7 +510,7 @@ async fn check_growth(host: &Host, mut growth: Growth<'_>, until: Instant) -> Re
         let mut reads = Vec::new();
         for operation in operations {
             let get = KeyRequest::get(Get { key: operation.key().clone(), read: ReadKind::Linearizable });
-            reads.push(ask_keys(host, get, Context::of_node(&host.access, until)));
+            reads.push(ask_keys(host, get, Context::of_node(&host.cluster.access, until)));
         }
         let present = try_join_all(reads).await?;
 

@@ -19,7 +19,7 @@ use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_cluster::node::members::access::Subject;
 
 use crate::access::rights::check_range;
-use crate::host::Host;
+use crate::host::{ClusterView, Host};
 use crate::keys::key_history;
 use crate::keys::key_requests::{ask_keys, serve_keys};
 use crate::keys::keyspace::{BucketPage, KeyMapper, resume_of};
@@ -31,7 +31,7 @@ const BUCKETS_AT_ONCE: usize = 16;
 
 /// Serves a request for the keys of a keyspace.
 pub(crate) async fn serve(host: &Host, within: KeyspaceRequest, context: Context<'_>) -> Result<KeyResponse> {
-    let found = host.keyspaces.find(&within.keyspace, &host.placement, context.until);
+    let found = host.cluster.keyspaces.find(&within.keyspace, &host.cluster.placement, context.until);
     let keyspace = found.await?;
     check_whole_ranges(&keyspace, &within.request, context.subject)?;
     if keyspace.stays_whole() {
@@ -115,13 +115,13 @@ pub(crate) async fn protect_etcd_keyspaces(
     if !may_touch(&write.kind) {
         return Ok(None);
     }
-    let existing = host.keyspaces.for_etcd().into_iter().filter(|known| !known.retired);
+    let existing = host.cluster.keyspaces.for_etcd().into_iter().filter(|known| !known.retired);
     let existing: Vec<Keyspace> = existing.map(|known| known.keyspace).collect();
     let ChangesEtcdKeys(touched) = match stop_before(&mut write.kind, &existing) {
         Ok(behind) => return Ok(behind),
         Err(inside) => inside,
     };
-    let context = Context::of_node(&host.access, until);
+    let context = Context::of_node(&host.cluster.access, until);
     for keyspace in touched {
         if has_keys(host, keyspace.stored_range(&names::revisions_from(0)), context).boxed().await? {
             return Err(written_by_etcd_clients());
@@ -131,9 +131,9 @@ pub(crate) async fn protect_etcd_keyspaces(
 }
 
 /// Refuses a native write that no read in a hash keyspace would find.
-pub(crate) fn check_buckets(host: &Host, write: &Write) -> Result<()> {
+pub(crate) fn check_buckets(cluster: &ClusterView, write: &Write) -> Result<()> {
     for key in write.operations().iter().filter(|it| it.leaves_value()).map(Mutation::key) {
-        let Some(keyspace) = host.keyspaces.misplacing(key) else {
+        let Some(keyspace) = cluster.keyspaces.misplacing(key) else {
             continue;
         };
         // Backups of earlier releases can contain such keys, and a restore must not fail because of them.
@@ -326,14 +326,14 @@ pub(crate) async fn arrange(host: &Host, arrangement: Arrangement, context: Cont
     let until = context.until;
     let is_about_keyspaces = match &arrangement {
         Arrangement::CreateKeyspace(keyspace) => {
-            let definitions = host.keyspaces.refresh(&host.placement, until).await?;
+            let definitions = host.cluster.keyspaces.refresh(&host.cluster.placement, until).await?;
             if keyspace.is_for_etcd() || !is_copied_keyspace(host, &keyspace.name, until).await? {
                 check_creation(host, keyspace, &definitions, context).await?;
             }
             true
         }
         Arrangement::DeleteKeyspace { name } => {
-            let definitions = host.keyspaces.refresh(&host.placement, until).await?;
+            let definitions = host.cluster.keyspaces.refresh(&host.cluster.placement, until).await?;
             let mut named = definitions.iter().filter(|definition| definition.keyspace.name == *name);
             let definition = named.next().ok_or_else(|| Error::NoKeyspace { name: name.to_string() })?;
             let Definition { keyspace, retired } = definition;
@@ -365,10 +365,10 @@ pub(crate) async fn arrange(host: &Host, arrangement: Arrangement, context: Cont
         | Arrangement::RemoveNode { .. }
         | Arrangement::ChangeAccess(_) => false,
     };
-    host.placement.arrange(arrangement, until).await?;
+    host.cluster.placement.arrange(arrangement, until).await?;
     if is_about_keyspaces {
         // The change is stored. If the refresh fails, the node receives the change within a second.
-        let _ = host.keyspaces.refresh(&host.placement, until).await;
+        let _ = host.cluster.keyspaces.refresh(&host.cluster.placement, until).await;
     }
     Ok(())
 }

@@ -57,17 +57,17 @@ pub(crate) async fn correct(node: HostCell, stop: CancellationToken) -> TaskResu
 
 /// `exact` has the bounds epoch in which the size of each replica was found to be exact.
 async fn correct_some(host: &Host, exact: &mut BTreeMap<ReplicaId, u64>, sweep: &mut Sweep) {
-    if host.space.disk_space() == DiskSpace::Full {
+    if host.disk.space.disk_space() == DiskSpace::Full {
         return;
     }
     let is_exact = |replica: &Replica| {
         exact.get(&replica.group().replica()) == Some(&replica.reader().row().descriptor.epoch.bounds)
     };
-    let mut replicas = sweep.next(&host.registry);
+    let mut replicas = sweep.next(&host.replicas.registry);
     replicas.retain(|replica| replica.leads() && !is_exact(replica));
     replicas.iter().for_each(|replica| sweep.keep(replica));
     if !replicas.is_empty() {
-        exact.retain(|replica, _| !host.registry.is_retired(*replica));
+        exact.retain(|replica, _| !host.replicas.registry.is_retired(*replica));
     }
     // After a start, the halves of a new split do not wait for all idle shards.
     replicas.sort_by_cached_key(|replica| replica.reader().last_timestamp());
@@ -106,7 +106,7 @@ pub(crate) async fn measure_old_versions(node: HostCell, stop: CancellationToken
         loop {
             sleep(TICK).await;
             let Ok(host) = node.get() else { continue };
-            for replica in sweep.next(&host.registry) {
+            for replica in sweep.next(&host.replicas.registry) {
                 maybe_measure_old_versions(replica).await;
             }
         }
@@ -138,9 +138,12 @@ pub(crate) async fn count_without_history(
     while stop.run_until_cancelled(sleep(TICK)).await.is_some() {
         let Ok(host) = node.get() else { continue };
         let (mut before, mut counted) = (std::mem::take(&mut known), BTreeMap::new());
-        for keyspace in host.keyspaces.for_etcd().into_iter().filter(|it| !it.retired).map(|it| it.keyspace) {
+        for keyspace in
+            host.cluster.keyspaces.for_etcd().into_iter().filter(|it| !it.retired).map(|it| it.keyspace)
+        {
             let range = keyspace.stored_range(&names::revisions_from(0));
-            let Some(replica) = host.registry.shard_of(&range.start).ok().filter(Replica::leads) else {
+            let Some(replica) = host.replicas.registry.shard_of(&range.start).ok().filter(Replica::leads)
+            else {
                 continue;
             };
             let (reader, shard) = (replica.reader().clone(), replica.reader().descriptor());

@@ -11,13 +11,13 @@ use quorate_base::types::keyspace::KeyspaceName;
 use quorate_base::types::request::{ReadKind, WriteKind};
 use quorate_base::types::standby::PROGRESS_KEY;
 
-use crate::host::Host;
+use crate::host::{ClusterView, Host};
 use crate::keys::key_requests::ask_keys;
 use crate::request::context::Context;
 
 /// Whether the request is a write that a standby could refuse. Fast, since every request is asked.
-pub(crate) fn may_refuse(host: &Host, request: &Request) -> bool {
-    host.standby.is_set()
+pub(crate) fn may_refuse(cluster: &ClusterView, request: &Request) -> bool {
+    cluster.standby.is_set()
         && match request {
             Request::Keys(KeyRequest::Write(write)) => !is_write_of_run(&write.kind),
             other => matches!(other, Request::Keyspace(_)) && other.write_id().is_some(),
@@ -25,8 +25,8 @@ pub(crate) fn may_refuse(host: &Host, request: &Request) -> bool {
 }
 
 /// Whether a write repeats what the source has accepted. Its keys need not fit the keyspaces that exist now.
-pub(crate) fn is_copy(host: &Host, kind: &WriteKind) -> bool {
-    host.standby.is_set() && is_write_of_run(kind)
+pub(crate) fn is_copy(cluster: &ClusterView, kind: &WriteKind) -> bool {
+    cluster.standby.is_set() && is_write_of_run(kind)
 }
 
 /// Fails if the cluster is a standby.
@@ -46,15 +46,15 @@ pub(crate) async fn is_copied_keyspace(host: &Host, name: &KeyspaceName, until: 
 
 /// `None`: the cluster is no standby, or has been promoted.
 pub(crate) async fn progress(host: &Host, until: Instant) -> Result<Option<Progress>> {
-    if !host.standby.is_set() {
+    if !host.cluster.standby.is_set() {
         return Ok(None);
     }
     let get = KeyRequest::get(Get { key: PROGRESS_KEY, read: ReadKind::Linearizable });
-    let (found, _) = ask_keys(host, get, Context::of_node(&host.access, until)).await?;
+    let (found, _) = ask_keys(host, get, Context::of_node(&host.cluster.access, until)).await?;
     let progress = found.map(|found| Progress::decode(&found.value)).transpose()?;
     let progress = progress.filter(|progress| !progress.is_promoted);
     if progress.is_none() {
-        host.standby.set_outdated();
+        host.cluster.standby.set_outdated();
     }
     Ok(progress)
 }

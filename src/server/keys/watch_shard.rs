@@ -115,5 +115,5 @@ async fn raise(host: &Host, key: &Key, at_least: Timestamp, until: Instant) -> R
         replica.group().leading()?;
         host.raise_timestamp(&replica, raise).await.map(Box::new)
     };
-    host.answer(key, forwarded, Context::of_node(&host.access, until), here).await.map(drop)
+    host.answer(key, forwarded, Context::of_node(&host.cluster.access, until), here).await.map(drop)
 }

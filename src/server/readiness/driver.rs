@@ -19,7 +19,7 @@ use crate::health::readiness::{
     Abilities, Availability, AvailabilityTracker, Fault, Report, prevents_readiness, reads_here,
 };
 use crate::health::readiness_state::Phase;
-use crate::host::Host;
+use crate::host::{ClusterView, Disk, Host, LocalReplicas};
 use crate::host_cell::HostCell;
 use crate::ports::monitoring::Check;
 use crate::readiness::calls::{CallSchedule, FurtherCalls, Symptoms};
@@ -36,7 +36,7 @@ pub(crate) fn checks(node: &HostCell) -> Vec<Check> {
         Err(error) => return vec![Check { name: "stores".into(), ok: false, detail: error.to_string() }],
     };
     let report = host.readiness.report();
-    let groups = host.registry.groups();
+    let groups = host.replicas.registry.groups();
     let mut checks: Vec<Check> =
         groups.iter().map(|group| group_check(group, report.faults.get(&group.id()).copied())).collect();
     checks.push(Check {
@@ -55,8 +55,8 @@ pub(crate) fn checks(node: &HostCell) -> Vec<Check> {
         detail: if is_stopping { "stopping" } else { "not stopping" }.into(),
     });
     checks.push(startup_check(host));
-    checks.push(disk_check(host));
-    if !host.access.is_ready() {
+    checks.push(disk_check(&host.disk));
+    if !host.cluster.access.is_ready() {
         let detail = "this node has not received the list of users from placement yet".into();
         checks.push(Check { name: "users".into(), ok: false, detail });
     }
@@ -93,15 +93,15 @@ fn startup_check(host: &Host) -> Check {
 }
 
 /// For information only: a node that is low on disk space still serves reads.
-fn disk_check(host: &Host) -> Check {
-    let rejected = match host.space.disk_space() {
+fn disk_check(disk: &Disk) -> Check {
+    let rejected = match disk.space.disk_space() {
         DiskSpace::Enough => "",
         DiskSpace::Low | DiskSpace::Full => "; puts are rejected",
     };
     Check {
         name: "disk".into(),
         ok: true,
-        detail: format!("{} bytes free{rejected}", host.space.free_bytes()),
+        detail: format!("{} bytes free{rejected}", disk.space.free_bytes()),
     }
 }
 
@@ -120,12 +120,12 @@ async fn check_regularly(host: &Host, leader_timeout: Duration, newest: &NewestV
     let mut ticks = interval(CHECK_INTERVAL);
     loop {
         ticks.tick().await;
-        let groups = host.registry.groups();
+        let groups = host.replicas.registry.groups();
         let availabilities: BTreeMap<GroupId, Availability> =
             groups.iter().map(|group| (group.id(), availability(group, leader_timeout))).collect();
         let unserved = tracker.update(began.elapsed(), &availabilities);
         // Routes to shards that do not answer are dropped, often before a check has seen them.
-        let mut suspects = host.router.take_unanswered();
+        let mut suspects = host.cluster.router.take_unanswered();
         suspects.retain(|shard| tracker.without_majority().all(|known| known.id != shard.id));
         suspects.extend(tracker.without_majority().cloned());
 
@@ -147,11 +147,11 @@ async fn check_regularly(host: &Host, leader_timeout: Duration, newest: &NewestV
                 .collect();
             find_answering(host, &availabilities, doubtful, further).await
         } else {
-            host.fitness.answering()
+            host.cluster.fitness.answering()
         };
 
         let ShardsElsewhere { readable, mut without_majority } = if asks {
-            shards_elsewhere(host, &availabilities, suspects, &answering)
+            shards_elsewhere(&host.cluster, &availabilities, suspects, &answering)
         } else {
             ShardsElsewhere::default()
         };
@@ -165,13 +165,13 @@ async fn check_regularly(host: &Host, leader_timeout: Duration, newest: &NewestV
         };
         let abilities = Abilities {
             reads_elsewhere: readable.is_some() || !led.is_empty(),
-            knows_users: host.access.is_ready(),
+            knows_users: host.cluster.access.is_ready(),
         };
         let report = tracker.evaluate(&availabilities, &unserved, why_unserved, abilities);
         let (without_leader, longest) = tracker.without_leader(began.elapsed(), &report);
         metrics::groups_without_leader(without_leader, longest);
 
-        without_majority.extend(shards_without_majority(host, &report));
+        without_majority.extend(shards_without_majority(&host.replicas, &report));
         host.readiness.set_lost(tracker.lost(began.elapsed(), without_majority));
         host.readiness.set_led_elsewhere(led);
         host.readiness.set_report(report);
@@ -179,10 +179,10 @@ async fn check_regularly(host: &Host, leader_timeout: Duration, newest: &NewestV
 }
 
 /// The shards with a replica here that have no majority.
-fn shards_without_majority(host: &Host, report: &Report) -> Vec<ShardDescriptor> {
+fn shards_without_majority(replicas: &LocalReplicas, report: &Report) -> Vec<ShardDescriptor> {
     let faults =
         report.faults.iter().filter(|(_, fault)| matches!(fault, Fault::NoMajority | Fault::NoNewerMajority));
-    faults.filter_map(|(group, _)| host.registry.descriptor(*group).ok()).collect()
+    faults.filter_map(|(group, _)| replicas.registry.descriptor(*group).ok()).collect()
 }
 
 fn availability(group: &Group, leader_timeout: Duration) -> Availability {
@@ -206,7 +206,7 @@ struct ShardsElsewhere {
 }
 
 fn shards_elsewhere(
-    host: &Host,
+    cluster: &ClusterView,
     local: &BTreeMap<GroupId, Availability>,
     suspects: Vec<ShardDescriptor>,
     answering: &BTreeSet<NodeId>,
@@ -224,8 +224,8 @@ fn shards_elsewhere(
         }
     };
 
-    host.router.for_each_shard(&mut check);
-    suspects.iter().filter(|shard| host.locate_shard(&shard.range.start).is_none()).for_each(check);
+    cluster.router.for_each_shard(&mut check);
+    suspects.iter().filter(|shard| cluster.locate_shard(&shard.range.start).is_none()).for_each(check);
     found
 }
 
@@ -240,8 +240,8 @@ async fn find_answering(
     mut doubtful: BTreeSet<NodeId>,
     further: FurtherCalls,
 ) -> BTreeSet<NodeId> {
-    let recent = host.fitness.answering();
-    let elsewhere = shards_elsewhere(host, local, Vec::new(), &recent);
+    let recent = host.cluster.fitness.answering();
+    let elsewhere = shards_elsewhere(&host.cluster, local, Vec::new(), &recent);
     doubtful.extend(voters_of(&elsewhere.without_majority));
     match further {
         FurtherCalls::None => {}
@@ -257,7 +257,7 @@ pub(crate) async fn answering(
     recent: &BTreeSet<NodeId>,
     doubtful: &BTreeSet<NodeId>,
 ) -> BTreeSet<NodeId> {
-    let members = doubtful.iter().copied().filter(|node| host.members.get(*node).is_some());
+    let members = doubtful.iter().copied().filter(|node| host.cluster.members.get(*node).is_some());
     let calls: Vec<_> = members.map(|node| async move { host.answers(node).await.then_some(node) }).collect();
     join_all(calls).await.into_iter().flatten().chain(recent - doubtful).collect()
 }

@@ -53,19 +53,19 @@ fn local_without_majority(
     others: &BTreeSet<NodeId>,
 ) -> Vec<ShardDescriptor> {
     let ids = unserved.iter().filter(|(id, it)| **id != GroupId::Placement && **it == Availability::Unserved);
-    let replicas = ids.filter_map(|(id, _)| host.registry.shard(id.as_shard()).ok());
+    let replicas = ids.filter_map(|(id, _)| host.replicas.registry.shard(id.as_shard()).ok());
     let without_majority = replicas.filter(|replica| !has_majority(&replica.group().membership(), others));
     without_majority.map(|replica| replica.reader().descriptor()).collect()
 }
 
 /// The shards without a replica here whose requests would go to a node that does not answer.
 fn routed_to_silent(host: &Host, answering: &BTreeSet<NodeId>) -> Vec<ShardDescriptor> {
-    if host.members.list().iter().all(|member| answering.contains(&member.id)) {
+    if host.cluster.members.list().iter().all(|member| answering.contains(&member.id)) {
         return Vec::new();
     }
 
-    let mut shards = host.router.shards_not_routed_to(answering);
-    shards.retain(|shard| host.registry.shard_of(&shard.range.start).is_err());
+    let mut shards = host.cluster.router.shards_not_routed_to(answering);
+    shards.retain(|shard| host.replicas.registry.shard_of(&shard.range.start).is_err());
     shards
 }
 
@@ -73,10 +73,10 @@ fn routed_to_silent(host: &Host, answering: &BTreeSet<NodeId>) -> Vec<ShardDescr
 async fn led_by(host: &Host, node: NodeId, shards: &[&ShardDescriptor]) -> Vec<GroupId> {
     let request = InternalRequest::led_shards(shards.iter().map(|shard| shard.range.start.clone()).collect());
     let call = Call { request, deadline: ANSWER_MAX, forwarded: false, cluster: None };
-    let led = host.channel.node(node).ask(call).await.unwrap_or_default();
+    let led = host.cluster.channel.node(node).ask(call).await.unwrap_or_default();
 
     for shard in &led {
-        host.router.learn(shard, Some(node));
+        host.cluster.router.learn(shard, Some(node));
     }
 
     // This node may have missed a merge, so the ids can differ.

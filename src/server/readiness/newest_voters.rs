@@ -58,7 +58,7 @@ impl NewestVoters {
 
     /// While all members answer, any voters have a majority. Surveys would then only slow down the elections of many groups.
     async fn maybe_survey(&self, host: &Host) {
-        let nodes: Vec<NodeId> = host.members.list().iter().map(|member| member.id).collect();
+        let nodes: Vec<NodeId> = host.cluster.members.list().iter().map(|member| member.id).collect();
         if join_all(nodes.iter().map(|node| host.answers(*node))).await.contains(&false) {
             let surveys = join_all(nodes.iter().map(|node| survey(host, *node))).await;
             surveys.into_iter().flatten().for_each(|survey| self.record(survey.replicas));
@@ -84,11 +84,11 @@ impl NewestVoters {
     fn check_removed(&self, host: &Host, faults: &BTreeMap<GroupId, Fault>) {
         for (id, (_, newest)) in self.0.locked().iter() {
             if faults.get(id) == Some(&Fault::NoLeader)
-                && let Ok(group) = host.registry.group(*id)
+                && let Ok(group) = host.replicas.registry.group(*id)
                 && !group.replica().is_read_replica()
                 && !newest.nodes.contains_key(&group.replica())
             {
-                host.hints.may_have_left(group.replica());
+                host.replicas.hints.may_have_left(group.replica());
             }
         }
     }
@@ -97,9 +97,9 @@ impl NewestVoters {
 /// `None` if the node does not answer in time.
 async fn survey(host: &Host, node: NodeId) -> Option<NodeSurvey> {
     if node == host.identity.node {
-        return host.survivor.survey(Vec::new()).await.ok();
+        return host.replicas.survivor.survey(Vec::new()).await.ok();
     }
     let request = InternalRequest::survey_node(Vec::new());
     let call = Call { request, deadline: SURVEY_MAX, forwarded: true, cluster: None };
-    host.channel.node(node).ask(call).await.ok().map(|survey| *survey)
+    host.cluster.channel.node(node).ask(call).await.ok().map(|survey| *survey)
 }

@@ -17,7 +17,7 @@ use quorate_cluster::raft::Group;
 
 use crate::health::readiness::Fault;
 use crate::health::startup::{KnownGroup, Startup, Wait};
-use crate::host::Host;
+use crate::host::{ClusterView, Host};
 use crate::host_cell::HostCell;
 use crate::readiness::driver::answering;
 
@@ -78,7 +78,7 @@ pub(crate) async fn run(node: HostCell, stop: CancellationToken) -> TaskResult {
 async fn wait(host: &Host) {
     let mut startup = Startup { node: host.identity.node, ..Startup::default() };
     // A node counts as silent when it has not answered twice in a row: the first connections can be slow.
-    let mut answered: BTreeSet<NodeId> = host.members.list().iter().map(|member| member.id).collect();
+    let mut answered: BTreeSet<NodeId> = host.cluster.members.list().iter().map(|member| member.id).collect();
     let (mut pause, mut growth) = (ROUND_PAUSE_MIN, Growth::default());
     loop {
         // A node that is cut off finds no majority and so nothing to wait for. It must wait when the others return.
@@ -86,8 +86,8 @@ async fn wait(host: &Host) {
             host.readiness.set_waits(Vec::new());
             sleep(UNSERVED_PAUSE).await;
         }
-        let members: BTreeSet<NodeId> = host.members.list().iter().map(|member| member.id).collect();
-        let recent = host.fitness.answering();
+        let members: BTreeSet<NodeId> = host.cluster.members.list().iter().map(|member| member.id).collect();
+        let recent = host.cluster.fitness.answering();
         let before = std::mem::replace(&mut answered, answering(host, &recent, &(&members - &recent)).await);
         startup.answering = &before | &answered;
         let waits = round(host, &mut startup, &mut growth).await;
@@ -105,34 +105,36 @@ async fn wait(host: &Host) {
 }
 
 async fn round(host: &Host, startup: &mut Startup, growth: &mut Growth) -> Vec<Wait> {
-    let members = host.members.list().into_iter();
-    startup.replaced = members.filter(|member| host.member.can_replace(member)).map(|it| it.id).collect();
-    let mut unchecked = host.registry.groups();
+    let members = host.cluster.members.list().into_iter();
+    startup.replaced =
+        members.filter(|member| host.cluster.member.can_replace(member)).map(|it| it.id).collect();
+    let mut unchecked = host.replicas.registry.groups();
     unchecked.retain(|group| !startup.caught_up.contains(&group.replica()) && group.has_heard_leader());
-    startup.caught_up.extend(caught_up(host, unchecked).await);
-    let (mut groups, is_paused) = match host.placement.start_overview(Instant::now() + PLACEMENT_MAX).await {
-        Ok(overview) => {
-            growth.update(startup, &overview);
-            (overview.shards.iter().map(|group| startup.recorded(group)).collect(), overview.paused)
-        }
-        // Keys are served without placement.
-        Err(_) if startup.replaced.is_empty() => (Vec::new(), false),
-        Err(error) => return vec![Wait::Placement { reason: error.to_string() }],
-    };
+    startup.caught_up.extend(caught_up(&host.cluster, unchecked).await);
+    let (mut groups, is_paused) =
+        match host.cluster.placement.start_overview(Instant::now() + PLACEMENT_MAX).await {
+            Ok(overview) => {
+                growth.update(startup, &overview);
+                (overview.shards.iter().map(|group| startup.recorded(group)).collect(), overview.paused)
+            }
+            // Keys are served without placement.
+            Err(_) if startup.replaced.is_empty() => (Vec::new(), false),
+            Err(error) => return vec![Wait::Placement { reason: error.to_string() }],
+        };
     let faults = host.readiness.report().faults;
     let local = |group: &Group| KnownGroup {
         id: group.id(),
         membership: group.membership(),
         may_be_outdated: faults.get(&group.id()) == Some(&Fault::NoNewerMajority),
     };
-    groups.extend(host.registry.groups().iter().map(local));
+    groups.extend(host.replicas.registry.groups().iter().map(local));
     startup.waits(&groups, is_paused).into_iter().chain(growth.wait()).collect()
 }
 
 /// The replicas of these groups that have caught up.
-async fn caught_up(host: &Host, groups: Vec<Group>) -> Vec<ReplicaId> {
+async fn caught_up(cluster: &ClusterView, groups: Vec<Group>) -> Vec<ReplicaId> {
     let checks = groups.into_iter().map(|group| async move {
-        let checked = timeout(CATCH_UP_MAX, barrier::catch_up(&group, &host.channel)).await;
+        let checked = timeout(CATCH_UP_MAX, barrier::catch_up(&group, &cluster.channel)).await;
         matches!(checked, Ok(Ok(()))).then(|| group.replica())
     });
     let checked: Vec<_> = stream::iter(checks).buffer_unordered(CHECKS_MAX).collect().await;

@@ -79,7 +79,7 @@ impl Host {
         context: Context<'_>,
         here: impl FnOnce(Replica) -> Here,
     ) -> Result<A> {
-        let replica = match self.registry.shard_of(key) {
+        let replica = match self.replicas.registry.shard_of(key) {
             Ok(replica) => replica,
             Err(error) if context.is_forwarded => return Err(error),
             Err(_) => return self.forward_by_key(key, request(), context.until).boxed().await,
@@ -104,7 +104,7 @@ impl Host {
                 if is_outdated(replica.group(), &refusal) && !is_injected("outdated-replica-followed") =>
             {
                 let target = Target { shard: replica.group().id().as_shard(), node: leader };
-                self.router.refused(target, &refusal);
+                self.cluster.router.refused(target, &refusal);
                 self.forward_by_key(key, request(), context.until).boxed().await
             }
             answer => answer,
@@ -129,7 +129,7 @@ impl Host {
                 self.forward(leader, request, context.left()).await
             }
             (Err(Error::NotFound { .. }), GroupId::Shard(shard)) => {
-                let target = self.router.target_of(shard)?;
+                let target = self.cluster.router.target_of(shard)?;
                 self.forward_to_target(target, request, context.until).await
             }
             (outcome, _) => outcome,
@@ -150,7 +150,7 @@ impl Host {
 
     /// Those of the shards with these keys that this node leads with a majority. Other nodes can forward requests for them.
     pub(crate) fn led_shards(&self, keys: &[Key]) -> Vec<ShardDescriptor> {
-        let replicas = keys.iter().filter_map(|key| self.registry.shard_of(key).ok());
+        let replicas = keys.iter().filter_map(|key| self.replicas.registry.shard_of(key).ok());
         let led = replicas.filter(|replica| replica.leads() && replica.group().is_served(ELECTED_WITHIN));
         led.map(|replica| replica.reader().descriptor()).collect()
     }
@@ -160,7 +160,7 @@ impl Host {
     fn is_cut_off_from_leader(&self, group: &Group) -> bool {
         group.time_since_leader_message() >= ELECTED_WITHIN
             && (self.readiness.is_led_elsewhere(group.id())
-                || has_majority(&group.membership(), &self.fitness.others().into_keys().collect()))
+                || has_majority(&group.membership(), &self.cluster.fitness.others().into_keys().collect()))
     }
 
     /// Forwards a request to another node.
@@ -178,13 +178,18 @@ impl Host {
         let part = if let Request::Keys(request) = &request { Part::of(request) } else { None };
         let cluster = Some(self.identity.cluster);
         let Some(part) = part else {
-            return self.channel.node(to).call(Call { request, deadline, forwarded: true, cluster }).await;
+            return self
+                .cluster
+                .channel
+                .node(to)
+                .call(Call { request, deadline, forwarded: true, cluster })
+                .await;
         };
 
         // The call is made within the part, which sets its allowance.
         let read = async move {
             let call = Call { request: shortened(request), deadline, forwarded: true, cluster };
-            let response = KeyRequest::response_in(self.channel.node(to).call(call).await?);
+            let response = KeyRequest::response_in(self.cluster.channel.node(to).call(call).await?);
             response.ok_or_else(|| Error::Internal("the answer belongs to another request".to_owned()))
         };
         part.read(read).boxed().await.map(Response::Keys)
@@ -246,7 +251,7 @@ impl Host {
         request: TypedRequest<A, Q>,
         until: Instant,
     ) -> Result<A> {
-        let target = self.router.target(key, until).await?;
+        let target = self.cluster.router.target(key, until).await?;
         self.forward_to_target(target, request, until).await
     }
 
@@ -265,15 +270,15 @@ impl Host {
         let is_watch = matches!(request, Request::Keys(KeyRequest::WatchShard(_)));
 
         // A replica can often answer a weak read without its leader, so prefer the nearest one.
-        let nearest = match &self.round_trips {
-            Some(round_trips) if is_weak_read => self.router.nearest(target, round_trips),
+        let nearest = match &self.cluster.round_trips {
+            Some(round_trips) if is_weak_read => self.cluster.router.nearest(target, round_trips),
             Some(_) | None => None,
         };
         let target = nearest.unwrap_or(target);
 
         let deadline = attempt_deadline(&request, until.saturating_duration_since(Instant::now()));
         let replaced = async {
-            match &self.round_trips {
+            match &self.cluster.round_trips {
                 // The routes keep pointing to the leader, so `route_changed` would end every watch at a follower.
                 Some(round_trips) if is_watch && nearest.is_some() => {
                     round_trips.failure_of(target.node).await
@@ -288,8 +293,8 @@ impl Host {
                 self.learn_from_read(target, response.answered())
             }
             // Only a leader answers a forwarded write.
-            Ok(_) => self.router.reached(target, is_write),
-            Err(error) => self.router.refused(target, error),
+            Ok(_) => self.cluster.router.reached(target, is_write),
+            Err(error) => self.cluster.router.refused(target, error),
         }
         decode_answer(answer?)
     }
@@ -298,15 +303,15 @@ impl Host {
     /// would otherwise never redirect this node to its leader.
     fn learn_from_read(&self, target: Target, answers: &[Answered]) {
         match answers.iter().find(|answer| answer.shard == target.shard) {
-            Some(answer) if !answer.leader => self.router.reached_follower(target),
-            answer => self.router.reached(target, answer.is_some()),
+            Some(answer) if !answer.leader => self.cluster.router.reached_follower(target),
+            answer => self.cluster.router.reached(target, answer.is_some()),
         }
     }
 
     /// Returns when [`ANSWER_WAIT_MIN`] is over and the routes point to another node.
     async fn route_changed(&self, target: Target) {
         sleep(ANSWER_WAIT_MIN).await;
-        self.router.target_changed(target).await;
+        self.cluster.router.target_changed(target).await;
     }
 }
 

@@ -32,13 +32,13 @@ pub(crate) async fn inspect(host: &Host, query: InspectionQuery, context: Contex
     {
         None => inspect_here(host, query.shard).await,
         Some(node) => {
-            host.check_member(node)?;
+            host.cluster.check_member(node)?;
             let (request, cluster) = (AdminRequest::inspect(query), Some(host.identity.cluster));
             let call = Call { request, deadline: context.left(), forwarded: true, cluster };
-            *host.channel.node(node).ask(call).await?
+            *host.cluster.channel.node(node).ask(call).await?
         }
     };
-    let keyspaces = if context.is_forwarded { Vec::new() } else { host.keyspaces.list() };
+    let keyspaces = if context.is_forwarded { Vec::new() } else { host.cluster.keyspaces.list() };
     let samples = inspection.shards.iter_mut().map(|(_, sample)| sample);
     for sample in samples.chain([&mut inspection.failed_conditions]) {
         keep_visible(sample, &context.subject.rights, &keyspaces);
@@ -47,29 +47,29 @@ pub(crate) async fn inspect(host: &Host, query: InspectionQuery, context: Contex
 }
 
 async fn inspect_here(host: &Host, shard: Option<ShardId>) -> Inspection {
-    let replicas = host.registry.shards();
+    let replicas = host.replicas.registry.shards();
     let mut inspection = Inspection::default();
     inspection.totals = totals(host).await;
-    inspection.report = host.report.borrow().clone();
-    inspection.disk = host.space.parts();
-    inspection.refuses_puts = host.space.disk_space() != DiskSpace::Enough;
-    inspection.space_returns_in = host.space.recovers_within();
+    inspection.report = host.diagnostics.report.borrow().clone();
+    inspection.disk = host.disk.space.parts();
+    inspection.refuses_puts = host.disk.space.disk_space() != DiskSpace::Enough;
+    inspection.space_returns_in = host.disk.space.recovers_within();
     inspection.history_held = replicas.iter().filter_map(history_held).max();
-    inspection.sync_under_way = host.wal.syncs().under_way;
-    inspection.read_time = host.engine.slow_read_time();
+    inspection.sync_under_way = host.disk.wal.syncs().under_way;
+    inspection.read_time = host.disk.engine.slow_read_time();
     inspection.clock_ahead_ms =
         host.clock.median_ms().map(|median| host.clock.unchecked_ms() as i64 - median as i64);
     inspection.certificate_left_s = latest::certificate_left_s();
-    inspection.expiring_tokens = host.access.expiring_tokens();
+    inspection.expiring_tokens = host.cluster.access.expiring_tokens();
     inspection.groups_lacking_replicas = latest::groups_lacking_replicas();
     inspection.times_deposed =
-        times_deposed(host.registry.groups().iter().flat_map(Group::deposition_ages).collect());
+        times_deposed(host.replicas.registry.groups().iter().flat_map(Group::deposition_ages).collect());
     inspection.copies = replicas.iter().flat_map(|replica| replica.group().copies()).collect();
     inspection.shards = busiest(replicas, shard);
-    inspection.failed_conditions = host.conditions.failed().recent();
-    inspection.slowed_callers = host.fair_use.slowed_callers();
+    inspection.failed_conditions = host.diagnostics.conditions.failed().recent();
+    inspection.slowed_callers = host.admission.fair_use.slowed_callers();
     inspection.budgets = host.report_budgets();
-    let history = host.history.locked();
+    let history = host.diagnostics.history.locked();
     let age = |since_ms: u64| Duration::from_millis(host.clock.wall_ms().saturating_sub(since_ms));
     inspection.backup_age = history.last_backup_ms().map(age);
     inspection.standby_behind = history.standby_behind_ms().map(Duration::from_millis);
@@ -79,12 +79,12 @@ async fn inspect_here(host: &Host, shard: Option<ShardId>) -> Inspection {
 async fn totals(host: &Host) -> NodeTotals {
     let throttling = offload(|| ControlGroups::find(&read_file).throttling(&read_file)).await;
     let mut totals = NodeTotals::default();
-    totals.conditional_writes = host.conditions.writes();
-    totals.failed_conditions = host.conditions.failed().totals().operations;
+    totals.conditional_writes = host.diagnostics.conditions.writes();
+    totals.failed_conditions = host.diagnostics.conditions.failed().totals().operations;
     totals.disk_reads = latest::disk_reads();
     totals.processor_periods = throttling.periods;
     totals.throttled_periods = throttling.throttled;
-    totals.closed_readers = host.budgets.readers.closed();
+    totals.closed_readers = host.admission.budgets.readers.closed();
     totals
 }
 

@@ -25,7 +25,7 @@ use crate::etcd::Writers;
 use crate::etcd_jobs::WriterQueue;
 use crate::health::readiness_state::Readiness;
 use crate::health::space::Space;
-use crate::host::Host;
+use crate::host::{Admission, ClusterView, Diagnostics, Disk, Host, LocalReplicas};
 use crate::host_cell::HostCell;
 use crate::keys::{expiry, sizes, transactions};
 use crate::readiness;
@@ -103,43 +103,54 @@ impl Assembly {
         } = base;
         node.open(Host {
             identity,
-            member: self.member,
-            formed: self.formed,
-            members,
-            round_trips: self.round_trips,
-            router,
-            placement,
-            keyspaces,
-            access,
-            standby,
-            registry: Arc::clone(&stores.registry),
-            heard_lists: Default::default(),
-            replica_manager: stores.replica_manager.clone(),
-            changes,
-            merges,
-            hints,
-            checks,
-            survivor,
-            channel,
             clock: stores.clock.clone(),
             started: Instant::now(),
-            disk_full_in,
-            engine: stores.engine(),
-            wal: stores.wal(),
-            report,
-            fitness,
-            conditions: Default::default(),
-            deletions: Default::default(),
-            defrags: Default::default(),
-            audited_prefixes: self.audited_prefixes,
-            fair_use: FairUse::new(received_limits),
-            budgets: Arc::clone(&node.budgets),
-            history: Default::default(),
-            space,
             readiness: self.readiness,
+            cluster: ClusterView {
+                member: self.member,
+                formed: self.formed,
+                members,
+                fitness,
+                round_trips: self.round_trips,
+                router,
+                keyspaces,
+                access,
+                standby,
+                placement,
+                channel,
+            },
+            replicas: LocalReplicas {
+                registry: Arc::clone(&stores.registry),
+                heard_lists: Default::default(),
+                manager: stores.replica_manager.clone(),
+                changes,
+                merges,
+                hints,
+                checks,
+                survivor,
+            },
+            disk: Disk {
+                engine: stores.engine(),
+                wal: stores.wal(),
+                space,
+                full_in: disk_full_in,
+                defrags: Default::default(),
+            },
+            admission: Admission {
+                fair_use: FairUse::new(received_limits),
+                budgets: Arc::clone(&node.budgets),
+            },
+            diagnostics: Diagnostics {
+                report,
+                conditions: Default::default(),
+                history: Default::default(),
+                deletions: Default::default(),
+                audited_prefixes: self.audited_prefixes,
+            },
             etcd,
             transactions,
         });
+
         tasks.spawn("writes to several shards", |stop| transactions::run(node.clone(), pending_writes, stop));
         tasks.spawn("undecided writes", |stop| transactions::recover(node.clone(), stop));
         tasks.spawn("expiring keys", |stop| expiry::run(node.clone(), stop));

@@ -167,7 +167,7 @@ async fn open_node(
     let stores = assembly.open(&servers.node, tasks).await?;
 
     if options.tls_dir.is_some() {
-        let access = Arc::clone(&servers.node.get().map_err(internal)?.access);
+        let access = Arc::clone(&servers.node.get().map_err(internal)?.cluster.access);
         access.require();
         push_token_metrics(access, tasks);
     }
@@ -196,7 +196,7 @@ fn start_maintenance(
     };
     tasks.spawn("rewrites", |stop| rewrite_driver::run(node.clone(), target, stop));
 
-    let space = Arc::clone(&node.get().map_err(internal)?.space);
+    let space = Arc::clone(&node.get().map_err(internal)?.disk.space);
     tasks.spawn("disk parts", |stop| disk_parts::run(directory.path().to_owned(), space, stop));
     tasks.spawn("engine choice", |stop| engine_choice::run(kind, Arc::clone(&stores.registry), stop));
     tasks.spawn("history", |stop| history_driver::run(node.clone(), kind.name(), stop));

@@ -27,7 +27,7 @@ pub(crate) fn push_metrics(node: HostCell, stores: &Stores, tasks: &mut TaskSet)
             metrics::checkpoint_age(checkpoints.age());
             push_group_metrics(&registry);
             if let Ok(host) = node.get() {
-                metrics::memory_budgets(&host.report_budgets(), host.budgets.readers.closed());
+                metrics::memory_budgets(&host.report_budgets(), host.admission.budgets.readers.closed());
             }
             metrics::upkeep();
         }

@@ -1,4 +1,4 @@
-//! Splits a shard at a key. `agent/stepper.rs` or the server's `host.rs` requests the split.
+//! Splits a shard at a key. `agent/stepper.rs` or the server's `host/leading.rs` requests the split.
 //!
 //! 1. The leader checks the key, and measures the left half unless the caller knows its size.
 //! 2. Placement allocates ids for the new shard and its replicas.

@@ -24,7 +24,7 @@ const CONFIRM_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Applies a step in the shard with its first key. Repeats it until the shard's leader has answered or the time is over.
 pub(super) async fn send_step(host: &Host, request: StepRequest, until: Instant) -> Result<StepOutcome> {
-    let context = Context::of_node(&host.access, until);
+    let context = Context::of_node(&host.cluster.access, until);
     // Like a write with an id, a step can be repeated.
     let repeatable = Repeatable::Write(RequestId::default());
     let sent = repeat(repeatable, context, pending(), || apply_step(host, &request, context));
@@ -34,7 +34,7 @@ pub(super) async fn send_step(host: &Host, request: StepRequest, until: Instant)
 /// Like [`send_step`], for a step that stores intents. Gives up early unless the shard has a leader with a majority that works
 /// on the step. If it gave up on a slow shard too, that would store the intents, remove them, and get the step again.
 pub(super) async fn send_intents(host: &Host, request: StepRequest, until: Instant) -> Result<StepOutcome> {
-    let (context, key) = (Context::of_node(&host.access, until), key_of(&request.step));
+    let (context, key) = (Context::of_node(&host.cluster.access, until), key_of(&request.step));
     let repeating = Context { until: until.min(Instant::now() + PATIENCE), ..context };
     let repeatable = Repeatable::Write(RequestId::default());
     let sent = repeat(repeatable, repeating, silence(host, &key), || apply_step(host, &request, context));
@@ -45,7 +45,7 @@ pub(super) async fn send_intents(host: &Host, request: StepRequest, until: Insta
 async fn silence(host: &Host, key: &Key) -> Error {
     loop {
         sleep(CONFIRM_INTERVAL).await;
-        let context = Context::of_node(&host.access, Instant::now() + PATIENCE);
+        let context = Context::of_node(&host.cluster.access, Instant::now() + PATIENCE);
         let confirmed = repeat(Repeatable::Read, context, pending(), || confirm_leader(host, key, context));
         if !matches!(timeout_at(context.until, confirmed.boxed()).await, Ok(Ok(()))) {
             return silent();
@@ -54,7 +54,7 @@ async fn silence(host: &Host, key: &Key) -> Error {
 }
 
 async fn confirm_leader(host: &Host, key: &Key, context: Context<'_>) -> Result<()> {
-    let group = host.locate_shard(key).ok_or_else(silent)?.id.group();
+    let group = host.cluster.locate_shard(key).ok_or_else(silent)?.id.group();
     let here = |replica: Replica| async move { replica.read_position().await };
     host.answer(key, || InternalRequest::read_position(group, None), context, here).await.map(drop)
 }

@@ -333,7 +333,7 @@ impl Coordinator<'_> {
 
     /// Looks up the first shard, and waits until its clock has reached the time in the request id.
     async fn first_shard(&self) -> Result<Replica> {
-        let replica = self.host.registry.shard_of(self.write.first_key())?;
+        let replica = self.host.replicas.registry.shard_of(self.write.first_key())?;
         replica.group().leading()?;
 
         let now_ms = replica.answered(Timestamp::ZERO).timestamp.wall_ms();
@@ -357,7 +357,7 @@ impl Coordinator<'_> {
         let term = replica.group().leading()?;
         let shard = replica.reader().descriptor();
         let range_of = |key: &Key| {
-            let known = self.host.locate_shard(key).map(|shard| shard.range);
+            let known = self.host.cluster.locate_shard(key).map(|shard| shard.range);
             known.unwrap_or_else(|| KeyRange::of_key(key))
         };
         let divided = Divided::of(self.write, &shard.range, range_of);
@@ -365,7 +365,7 @@ impl Coordinator<'_> {
             return Err(Error::StaleEpoch { group: shard.id.group(), current: vec![shard] });
         }
 
-        let ranges = ranges::parts_of(self.host, self.write)?;
+        let ranges = ranges::parts_of(&self.host.cluster, self.write)?;
         let running = self.host.transactions.begin(shard.id, term);
         let attempt = running.attempt;
         let is_patient = Instant::now() + PATIENT_FROM <= self.until;

@@ -58,7 +58,7 @@ async fn read_versions(host: &Host, keys: Vec<Key>, until: Instant) -> Vec<(Key,
     let Some(first) = keys.first() else {
         return Vec::new();
     };
-    let context = Context::of_node(&host.access, Instant::now() + ranges::look_time(until));
+    let context = Context::of_node(&host.cluster.access, Instant::now() + ranges::look_time(until));
     let get = &BatchGet::new(keys.clone(), ReadKind::Linearizable);
     let here = |replica: Replica| async move {
         replica.batch_get(get.clone()).await.map(|(found, answered)| (found, vec![answered]))

@@ -20,7 +20,7 @@ use quorate_base::types::transaction::{Protect, Step, StepOutcome};
 use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_cluster::node::replicas::replica::Replica;
 
-use crate::host::Host;
+use crate::host::{ClusterView, Host};
 use crate::keys::scan_part;
 use crate::keys::transactions::calls::send_intents;
 use crate::request::context::Context;
@@ -40,12 +40,12 @@ pub(super) enum Seen {
 }
 
 /// Refuses a write with ranges that the cluster cannot check.
-pub(crate) fn check_ranges(host: &Host, write: &Write) -> Result<()> {
-    if !host.members.all_support(RANGE_FEATURE_LEVEL) {
+pub(crate) fn check_ranges(cluster: &ClusterView, write: &Write) -> Result<()> {
+    if !cluster.members.all_support(RANGE_FEATURE_LEVEL) {
         let reason = "not all nodes are known to support it; upgrade them, then retry";
         return Err(Error::unavailable("a condition on a range of keys", reason));
     }
-    let mut of_etcd = host.keyspaces.for_etcd().into_iter().filter(|known| !known.retired);
+    let mut of_etcd = cluster.keyspaces.for_etcd().into_iter().filter(|known| !known.retired);
     let has_range_of_etcd =
         of_etcd.any(|known| write.ranges().any(|(_, range)| known.keyspace.reaches_into(range)));
     if has_range_of_etcd || write.keys().any(|key| in_etcd_keyspace(key).is_some()) {
@@ -57,10 +57,10 @@ pub(crate) fn check_ranges(host: &Host, write: &Write) -> Result<()> {
 }
 
 /// Divides the ranges of a write at the bounds of the shards, as far as they are known. No two parts overlap.
-pub(super) fn parts_of(host: &Host, write: &Write) -> Result<Vec<KeyRange>> {
+pub(super) fn parts_of(cluster: &ClusterView, write: &Write) -> Result<Vec<KeyRange>> {
     let mut parts = Vec::new();
     for mut rest in merged(write.ranges().map(|(_, range)| range.clone())) {
-        let end_of_shard = |key: &Key| host.locate_shard(key)?.range.end;
+        let end_of_shard = |key: &Key| cluster.locate_shard(key)?.range.end;
         while let Some((part, behind)) = end_of_shard(&rest.start).and_then(|end| rest.split_at(end)) {
             parts.push(part);
             rest = behind;
@@ -175,7 +175,7 @@ pub(super) async fn first_keys(
         read: ReadKind::Linearizable,
         snapshot: None,
     };
-    let (scan, context) = (&scan, Context::of_node(&host.access, until));
+    let (scan, context) = (&scan, Context::of_node(&host.cluster.access, until));
     let here = |replica: Replica| async move {
         replica.group().leading()?;
         let shard = scan_part::range_with(replica.reader().descriptor(), &scan.range.start)?;

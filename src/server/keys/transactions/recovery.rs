@@ -57,7 +57,7 @@ pub(crate) async fn recover(node: HostCell, stop: CancellationToken) -> TaskResu
 async fn search(host: &Host, met: &BTreeSet<Attempt>, sweep: &mut Sweep) -> BTreeSet<Attempt> {
     let until = Instant::now() + WORK_MAX;
     let (mut now, mut work) = (BTreeSet::new(), Vec::new());
-    for replica in sweep.next(&host.registry) {
+    for replica in sweep.next(&host.replicas.registry) {
         let row = replica.reader().row();
         if row.undecided.is_empty() || !replica.leads() {
             continue;
@@ -84,7 +84,7 @@ async fn search(host: &Host, met: &BTreeSet<Attempt>, sweep: &mut Sweep) -> BTre
         }
     }
     host.transactions.retain(|attempt| {
-        let replica = host.registry.shard(attempt.shard);
+        let replica = host.replicas.registry.shard(attempt.shard);
         replica.is_ok_and(|replica| replica.group().leading() == Ok(attempt.term))
     });
     if work.len() > WRITES_MAX {
@@ -105,14 +105,15 @@ async fn search(host: &Host, met: &BTreeSet<Attempt>, sweep: &mut Sweep) -> BTre
 
 /// Finishes the intents of an attempt in one shard.
 async fn resolve(host: &Host, replica: Replica, question: AttemptQuestion, until: Instant) -> Result<()> {
-    let committed = match attempt_state(host, &question, Context::of_node(&host.access, until)).await? {
-        AttemptState::Running => return Ok(()),
-        AttemptState::Committed(timestamp) => Some(timestamp),
-        AttemptState::Ended => {
-            pass_possible_commit(host, &replica, &question, until).await?;
-            None
-        }
-    };
+    let committed =
+        match attempt_state(host, &question, Context::of_node(&host.cluster.access, until)).await? {
+            AttemptState::Running => return Ok(()),
+            AttemptState::Committed(timestamp) => Some(timestamp),
+            AttemptState::Ended => {
+                pass_possible_commit(host, &replica, &question, until).await?;
+                None
+            }
+        };
     let range = replica.reader().descriptor().range;
     replica.step(Step::Finish(Finish { attempt: question.attempt, range, committed })).await.map(drop)
 }
@@ -137,7 +138,8 @@ async fn pass_possible_commit(
         first.group().leading()?;
         host.raise_timestamp(&first, raise).await.map(Box::new)
     };
-    let first = host.answer(first_key, forwarded, Context::of_node(&host.access, until), here).await?;
+    let first =
+        host.answer(first_key, forwarded, Context::of_node(&host.cluster.access, until), here).await?;
     // A commit is refused if the clocks differ by more, and a wrong clock must not spread.
     let now = replica.answered(Timestamp::ZERO).timestamp;
     let committed = Some(first.last.min(Timestamp::from_wall(now.wall_ms() + OBSERVE_AHEAD_MS_MAX)));

@@ -26,7 +26,7 @@ use quorate_base::types::overview::{Overview, ShardOverview};
 use quorate_base::types::{Key, NodeId, ShardId, engine_advice};
 use quorate_storage::machine::Membership;
 
-use crate::host::Host;
+use crate::host::{Diagnostics, Host};
 use crate::host_cell::HostCell;
 use crate::ports::monitoring::console::outage_json::{Memberships, outage_json, suspected_shards};
 use crate::ports::monitoring::history_json::history_json;
@@ -113,14 +113,15 @@ async fn state(node: &HostCell) -> HttpResponse {
         }
     };
     let outage = outage(host, suspected_shards(&overview)).await;
-    let mut answers = host.fitness.others();
-    answers.insert(host.identity.node, host.fitness.own(None));
+    let mut answers = host.cluster.fitness.others();
+    answers.insert(host.identity.node, host.cluster.fitness.own(None));
     let mut state = overview_json(&overview, host.identity.cluster, host.identity.node, &answers);
     // The rest of the page is useful without the sizes.
-    state["keyspaces"] = keyspaces_json(&host.keyspaces.list(), &usage.unwrap_or_default(), &overview.shards);
+    state["keyspaces"] =
+        keyspaces_json(&host.cluster.keyspaces.list(), &usage.unwrap_or_default(), &overview.shards);
     state["outage"] = outage;
     state["copies"] = copies(node, &overview).await;
-    state["engine_advice"] = json!(engine_advice::for_cluster(&overview, &engines(host)));
+    state["engine_advice"] = json!(engine_advice::for_cluster(&overview, &engines(&host.diagnostics)));
     answer(Ok(state))
 }
 
@@ -143,8 +144,8 @@ async fn copies(node: &HostCell, overview: &Overview) -> Json {
 }
 
 /// The storage engines that the nodes have sent with their history.
-fn engines(host: &Host) -> BTreeMap<NodeId, String> {
-    let history = host.history.locked();
+fn engines(diagnostics: &Diagnostics) -> BTreeMap<NodeId, String> {
+    let history = diagnostics.history.locked();
     history.facts.iter().filter_map(|(node, facts)| Some((*node, facts.engine.clone()?))).collect()
 }
 
@@ -153,7 +154,7 @@ async fn outage(host: &Host, groups: Memberships) -> Json {
     if groups.is_empty() {
         return Json::Null;
     }
-    let members = host.members.list();
+    let members = host.cluster.members.list();
     let nodes: Vec<NodeId> = members.iter().map(|member| member.id).collect();
     let questions = nodes.into_iter().map(|node| async move { host.answers(node).await.then_some(node) });
     let answering: BTreeSet<NodeId> = join_all(questions).await.into_iter().flatten().collect();
@@ -162,9 +163,9 @@ async fn outage(host: &Host, groups: Memberships) -> Json {
 
 /// The groups that this node has a replica of or a route to.
 fn known_groups(host: &Host) -> Memberships {
-    let routed = host.router.known().into_iter();
+    let routed = host.cluster.router.known().into_iter();
     let mut groups: Memberships = routed.map(|it| (it.id.group(), Membership::of(&it.replicas))).collect();
-    groups.extend(host.registry.groups().iter().map(|group| (group.id(), group.membership())));
+    groups.extend(host.replicas.registry.groups().iter().map(|group| (group.id(), group.membership())));
     groups
 }
 
@@ -172,7 +173,7 @@ async fn explain(node: &HostCell, query: RawQuery) -> Result<Json> {
     let shard = parameter(&query, "shard=").and_then(|text| text.parse().ok());
     let shard = shard.ok_or_else(|| Error::invalid("shard", "must be a shard number, as in ?shard=7"))?;
     let mut explained = ask(node, AdminRequest::explain(ShardId(shard))).await?;
-    let names = NodeNames::of(&node.get()?.members.list());
+    let names = NodeNames::of(&node.get()?.cluster.members.list());
     for finding in &mut explained.findings {
         // The level `view` gives no right to read a key.
         finding.hide_key();
@@ -186,9 +187,9 @@ fn history(node: &HostCell, query: RawQuery) -> Result<Json> {
     let after_ms = parameter(&query, "after_ms=").map_or(Ok(0), str::parse);
     let after_ms = after_ms.map_err(|_| Error::invalid("after_ms", "must be milliseconds since 1970"))?;
     let host = node.get()?;
-    let members: Vec<NodeId> = host.members.list().iter().map(|member| member.id).collect();
-    let locate = |key: &Key| host.locate_shard(key).map(|shard| shard.id);
-    Ok(history_json(&host.history.locked(), after_ms, &members, locate))
+    let members: Vec<NodeId> = host.cluster.members.list().iter().map(|member| member.id).collect();
+    let locate = |key: &Key| host.cluster.locate_shard(key).map(|shard| shard.id);
+    Ok(history_json(&host.diagnostics.history.locked(), after_ms, &members, locate))
 }
 
 fn parameter<'a>(RawQuery(query): &'a RawQuery, prefix: &str) -> Option<&'a str> {

@@ -33,7 +33,7 @@ pub(crate) async fn run(node: HostCell, engine: &'static str, stop: Cancellation
         let mut totals = BTreeMap::new();
         let mut end_ms = host.clock.wall_ms() / SAMPLE_MS * SAMPLE_MS;
         let facts_only = HistoryPart { facts: facts(host, engine), ..HistoryPart::default() };
-        host.history.locked().add(host.identity.node, facts_only);
+        host.diagnostics.history.locked().add(host.identity.node, facts_only);
 
         loop {
             copy_samples(host, end_ms).await;
@@ -41,10 +41,10 @@ pub(crate) async fn run(node: HostCell, engine: &'static str, stop: Cancellation
 
             end_ms = wait_for_sample_end(host, end_ms).await;
             let measured = measure(host, engine, end_ms, &mut totals);
-            host.history.locked().add(host.identity.node, measured);
+            host.diagnostics.history.locked().add(host.identity.node, measured);
 
-            host.conditions.failed().maybe_renew();
-            host.deletions.log_paused();
+            host.diagnostics.conditions.failed().maybe_renew();
+            host.diagnostics.deletions.log_paused();
             sleep(COPY_DELAY).await;
         }
     };
@@ -69,7 +69,7 @@ async fn wait_for_sample_end(host: &Host, last_end_ms: u64) -> u64 {
 
 /// Takes this node's sample. `totals` keeps the counters of the shards from one sample to the next.
 fn measure(host: &Host, engine: &str, end_ms: u64, totals: &mut BTreeMap<ShardId, Load>) -> HistoryPart {
-    let replicas = host.registry.shards().into_iter();
+    let replicas = host.replicas.registry.shards().into_iter();
     let replicas: BTreeMap<ShardId, Replica> =
         replicas.map(|replica| (replica.group().id().as_shard(), replica)).collect();
     for replica in replicas.values() {
@@ -81,7 +81,7 @@ fn measure(host: &Host, engine: &str, end_ms: u64, totals: &mut BTreeMap<ShardId
     let previous_totals = std::mem::replace(totals, current_totals.collect());
     let led_totals =
         totals.iter().map(|(shard, total)| (*shard, *total)).filter(|(shard, _)| replicas[shard].leads());
-    let loads = busiest(led_totals, &previous_totals, host.members.list().len());
+    let loads = busiest(led_totals, &previous_totals, host.cluster.members.list().len());
 
     let starts = loads.iter().map(|(shard, _)| (*shard, replicas[shard].reader().descriptor().range.start));
     let shard_starts = starts.collect();
@@ -92,14 +92,14 @@ fn measure(host: &Host, engine: &str, end_ms: u64, totals: &mut BTreeMap<ShardId
 }
 
 fn facts(host: &Host, engine: &str) -> NodeFacts {
-    let placement = host.registry.placement().map(|reader| reader.state());
+    let placement = host.replicas.registry.placement().map(|reader| reader.state());
     NodeFacts {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         engine: Some(engine.to_owned()),
         memory_bytes: process::memory_bytes(),
         watches: Some(traffic::watches()),
         last_backup_ms: placement.and_then(|state| state.settings().get(LAST_BACKUP_SETTING)?.parse().ok()),
-        disk: host.space.used_parts(),
+        disk: host.disk.space.used_parts(),
     }
 }
 
@@ -107,7 +107,7 @@ fn facts(host: &Host, engine: &str) -> NodeFacts {
 /// samples. The copies supply the samples of a lost node, or all samples after a restart of this node. If every node
 /// were asked for copies, each sample would arrive many times.
 async fn copy_samples(host: &Host, end_ms: u64) {
-    let others = host.members.list().into_iter().map(|member| member.id);
+    let others = host.cluster.members.list().into_iter().map(|member| member.id);
     let others = others.filter(|node| *node != host.identity.node);
     let calls = others.map(async |node| {
         let has_answered = copy_own_samples(host, node).await;
@@ -120,7 +120,7 @@ async fn copy_samples(host: &Host, end_ms: u64) {
         copy_from(host, answering[round % answering.len()], true).await;
     }
 
-    host.history.locked().complete(end_ms);
+    host.diagnostics.history.locked().complete(end_ms);
 }
 
 /// Returns whether the node has sent its history. A node of an earlier release tells only its version.
@@ -130,31 +130,31 @@ async fn copy_own_samples(host: &Host, node: NodeId) -> bool {
     }
 
     let status = ask(host, node, AdminRequest::status(StatusQuery::default())).await;
-    host.history.locked().add_silence(node, status.map(|status| status.version));
+    host.diagnostics.history.locked().add_silence(node, status.map(|status| status.version));
     false
 }
 
 /// Returns whether the node has answered.
 async fn copy_from(host: &Host, node: NodeId, with_copies: bool) -> bool {
-    let query = host.history.locked().query(node, with_copies);
+    let query = host.diagnostics.history.locked().query(node, with_copies);
     let Some(part) = ask(host, node, InternalRequest::history(query)).await else {
         return false;
     };
 
-    host.history.locked().add(node, *part);
+    host.diagnostics.history.locked().add(node, *part);
     true
 }
 
 /// Errors are not logged: placement reports silent nodes, and the console shows whose samples are missing.
 async fn ask<A, Q: Audience>(host: &Host, node: NodeId, request: TypedRequest<A, Q>) -> Option<A> {
     let call = Call { request, deadline: ANSWER_MAX, forwarded: true, cluster: Some(host.identity.cluster) };
-    timeout(ANSWER_MAX, host.channel.node(node).ask(call)).await.ok()?.ok()
+    timeout(ANSWER_MAX, host.cluster.channel.node(node).ask(call)).await.ok()?.ok()
 }
 
 /// Records the progress of a standby cluster in the history. After an error, the earlier progress stays.
 async fn read_standby(host: &Host) {
     let reading = standby::progress(host, Instant::now() + ANSWER_MAX);
     if let Ok(Ok(progress)) = timeout(ANSWER_MAX, reading).await {
-        host.history.locked().standby = progress.map(|progress| (progress, host.clock.wall_ms()));
+        host.diagnostics.history.locked().standby = progress.map(|progress| (progress, host.clock.wall_ms()));
     }
 }
