@@ -86,8 +86,8 @@ pub struct ChaosArgs {
     /// the keys below chaos/ and the new shards
     #[arg(long, value_name = "FILE", conflicts_with = "nodes")]
     compose: Option<PathBuf>,
-    /// Storage engine of the nodes [default: sled]
-    #[arg(long, value_name = "ENGINE", value_parser = ["sled", "fjall"], conflicts_with = "compose")]
+    /// Storage engine of the nodes; with mixed, every second node has fjall [default: sled]
+    #[arg(long, value_name = "ENGINE", value_parser = ["sled", "fjall", "mixed"], conflicts_with = "compose")]
     engine: Option<String>,
     /// Duration of the faults, 10s to 24h
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_duration)]
@@ -271,8 +271,8 @@ fn start_processes(
     shared_memory::maybe_warn(count);
     let flags =
         SERVE_FLAGS.iter().map(ToString::to_string).chain(shared_memory::flags(count).into_iter().flatten());
-    let flags = flags.chain(engine.map(|engine| format!("--engine={engine}"))).collect();
-    Nodes::processes(binary, count, directory.path.clone(), flags, seed)
+    let engines = if engine == Some("mixed") { &["sled", "fjall"] } else { engine.as_slice() };
+    Nodes::processes(binary, count, directory.path.clone(), flags.collect(), engines, seed)
 }
 
 /// The selected kinds that are possible with these nodes. A kind that was selected by its own name must be

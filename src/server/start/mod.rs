@@ -101,7 +101,7 @@ pub fn start(options: Options, machine: Machine) -> LocalBoxFuture<'static, Resu
     start_parts(options, machine).boxed_local()
 }
 
-/// After an error, the variables are dropped in the reverse of this order. So all tasks end before the directory is unlocked.
+/// After an error, the variables are dropped in the reverse of this order. So `tasks` is dropped before the directory is unlocked.
 async fn start_parts(options: Options, machine: Machine) -> Result<Running, StartError> {
     let process = Process::prepare(options, machine).await?;
     let directory = open_directory(&process).await?;

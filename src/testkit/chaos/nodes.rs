@@ -24,13 +24,15 @@ pub enum Nodes {
 }
 
 impl Nodes {
-    /// Starts nodes as child processes with additional `arguments`. Data and logs are below `dir`. Needs a
+    /// Starts nodes as child processes with additional `arguments`. They get the `engines` in turn.
+    /// Data and logs are below `dir`. Needs a
     /// runtime.
     pub fn processes(
         binary: PathBuf,
         count: usize,
         dir: PathBuf,
         arguments: Vec<String>,
+        engines: &[&str],
         seed: u64,
     ) -> io::Result<Nodes> {
         let options = processes::Options { binary, nodes: count, dir, arguments };
@@ -38,6 +40,9 @@ impl Nodes {
         processes.use_faults_files();
         for node in 0..count {
             write_faults(&processes, node, Faults::default())?;
+        }
+        for (node, engine) in (0..count).zip(engines.iter().cycle()) {
+            processes.set_arguments(node, &["--engine", engine]);
         }
         processes.start_all()?;
         Ok(Nodes::Processes(Box::new(processes)))
