@@ -148,7 +148,7 @@ spec:
       containers:
         - name: run
           args: ["backup","run","/backups","--key-file=/keys/backup.keys","--every=6h","--changes-every=5m","--keep=14d","--prove=daily","--prove-dir=/proofs","--listen-metrics=0.0.0.0:7402","--rate=32MiB"]
-          image: "quorate:0.8.0"
+          image: "quorate:0.9.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -251,7 +251,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: quorate
-          image: "quorate:0.8.0"
+          image: "quorate:0.9.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -365,7 +365,7 @@ spec:
           containers:
             - name: restore
               args: ["restore","/backups","--key-file=/keys/backup.keys"]
-              image: "quorate:0.8.0"
+              image: "quorate:0.9.0"
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               securityContext:
@@ -525,7 +525,7 @@ spec:
       initContainers:
         - name: wait
           args: ["status","--wait=600"]
-          image: "quorate:0.8.0"
+          image: "quorate:0.9.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -541,7 +541,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: role-backup
           args: ["role","set","backup","--level=operate","--all-keys","--read"]
-          image: "quorate:0.8.0"
+          image: "quorate:0.9.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -557,7 +557,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: user-backup
           args: ["user","set","backup","--create","--role=backup","--certificate=backup"]
-          image: "quorate:0.8.0"
+          image: "quorate:0.9.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -573,7 +573,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: role-prometheus
           args: ["role","set","prometheus","--level=none"]
-          image: "quorate:0.8.0"
+          image: "quorate:0.9.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -589,7 +589,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: user-prometheus
           args: ["user","set","prometheus","--create","--role=prometheus","--certificate=prometheus"]
-          image: "quorate:0.8.0"
+          image: "quorate:0.9.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -606,7 +606,7 @@ spec:
       containers:
         - name: refuse-others
           args: ["user","delete","certified"]
-          image: "quorate:0.8.0"
+          image: "quorate:0.9.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:

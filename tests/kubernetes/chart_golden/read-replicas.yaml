@@ -212,7 +212,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: quorate
-          image: "quorate:0.8.0"
+          image: "quorate:0.9.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -340,7 +340,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: quorate
-          image: "quorate:0.8.0"
+          image: "quorate:0.9.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -589,7 +589,7 @@ spec:
       initContainers:
         - name: wait
           args: ["status","--wait=600"]
-          image: "quorate:0.8.0"
+          image: "quorate:0.9.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -606,7 +606,7 @@ spec:
       containers:
         - name: rule
           args: ["rule","set","","--if-absent","--forbid=use=reads","--read-replicas=all:use=reads"]
-          image: "quorate:0.8.0"
+          image: "quorate:0.9.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -665,7 +665,7 @@ spec:
       containers:
         - name: decommission
           args: ["node","decommission","--if-exists","--timeout=60s","db-reads-2","db-reads-3"]
-          image: "quorate:0.8.0"
+          image: "quorate:0.9.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -724,7 +724,7 @@ spec:
       initContainers:
         - name: wait
           args: ["status","--wait=600"]
-          image: "quorate:0.8.0"
+          image: "quorate:0.9.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -740,7 +740,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: role-prometheus
           args: ["role","set","prometheus","--level=none"]
-          image: "quorate:0.8.0"
+          image: "quorate:0.9.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -756,7 +756,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: user-prometheus
           args: ["user","set","prometheus","--create","--role=prometheus","--certificate=prometheus"]
-          image: "quorate:0.8.0"
+          image: "quorate:0.9.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -773,7 +773,7 @@ spec:
       containers:
         - name: refuse-others
           args: ["user","delete","certified"]
-          image: "quorate:0.8.0"
+          image: "quorate:0.9.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:

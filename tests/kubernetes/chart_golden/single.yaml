@@ -89,7 +89,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: quorate
-          image: "quorate:0.8.0"
+          image: "quorate:0.9.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -186,7 +186,7 @@ spec:
           initContainers:
             - name: create
               args: ["backup","create","/backups"]
-              image: "quorate:0.8.0"
+              image: "quorate:0.9.0"
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               securityContext:
@@ -202,7 +202,7 @@ spec:
           containers:
             - name: prune
               args: ["backup","prune","/backups","--keep=14"]
-              image: "quorate:0.8.0"
+              image: "quorate:0.9.0"
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               securityContext:
@@ -257,7 +257,7 @@ spec:
           containers:
             - name: restore
               args: ["restore","/backups"]
-              image: "quorate:0.8.0"
+              image: "quorate:0.9.0"
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               securityContext:
