@@ -47,6 +47,7 @@ async fn a_full_disk_ends_only_the_run() {
         let written = engine.tables().unwrap().write_run(pairs(2, 2));
         assert!(matches!(written, Ok(()) | Err(EngineError::NoSpace)), "{written:?}");
         engine.flush().unwrap();
+        assert!(engine.table_counts().iter().any(|count| *count > 0), "flushed pairs are lost");
         until("the files of a failed run are gone", async || has_only_listed_tables(&engine, &home)).await;
 
         drop(engine);

@@ -100,10 +100,11 @@ impl Shared {
         self.check()?;
 
         let no_run = self.reserve.locked();
-        let failed_run = self.failed_run.locked().take();
+        let failed_tables = std::mem::take(&mut *self.failed_runs.locked());
         drop(no_run);
-        if let Some(first) = failed_run {
-            self.remove_unlisted(first).map_err(|error| self.poison("remove incomplete tables", error))?;
+        if !failed_tables.is_empty() {
+            self.remove_unlisted(failed_tables)
+                .map_err(|error| self.poison("remove incomplete tables", error))?;
         }
         Ok(compacting)
     }
@@ -132,7 +133,9 @@ impl Shared {
             Err(error) => return Err(self.failed("compact", error)),
         }
 
-        self.remove_unlisted(first_new).map_err(|error| self.poison("remove incomplete tables", error))?;
+        // Scans may still read replaced tables, which have lower ids.
+        let begun = first_new..self.tree.next_table_id();
+        self.remove_unlisted(begun).map_err(|error| self.poison("remove incomplete tables", error))?;
         Ok(false)
     }
 
@@ -207,15 +210,15 @@ impl Shared {
         levels.flat_map(|(number, level)| level.list_ids().into_iter().map(move |id| (id, number))).collect()
     }
 
-    /// Removes the tables that a failed compaction or run has begun. Scans may still read replaced tables, which have lower ids.
-    fn remove_unlisted(&self, first: TableId) -> io::Result<()> {
+    /// Removes the tables that a failed compaction or run has begun. Flushes can have taken some of these ids, but are listed.
+    fn remove_unlisted(&self, ids: impl IntoIterator<Item = TableId>) -> io::Result<()> {
         let _no_flush = self.reserve.locked();
         let list = self.tree.current_version();
         if current_list(&self.path)?.is_none_or(|(number, _)| number != list.id()) {
             return Err(io::Error::other("the list of tables was replaced only on the disk"));
         }
         let listed: BTreeSet<TableId> = list.iter_tables().map(Table::id).collect();
-        for id in (first..self.tree.next_table_id()).filter(|id| !listed.contains(id)) {
+        for id in ids.into_iter().filter(|id| !listed.contains(id)) {
             match fs::remove_file(self.path.join(TABLES).join(id.to_string())) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 Ok(()) | Err(_) => {}

@@ -91,8 +91,8 @@ struct Shared {
     reserve: Mutex<Reserve>,
     /// Numbers the changes. Locked during a batch, so that a flush has all of it or nothing.
     numbers: Mutex<SequenceNumberCounter>,
-    /// The first table of a run that has failed. The next compaction removes its files before it begins.
-    failed_run: Mutex<Option<TableId>>,
+    /// The tables of runs that have failed. The next compaction removes their files before it begins.
+    failed_runs: Mutex<Vec<TableId>>,
     /// For the thread that compacts. Limited by the slot ranges that are being cleared.
     drops: Mutex<Vec<(Vec<KeySpan>, TableDrop)>>,
     cache_bytes: u64,
@@ -134,7 +134,7 @@ impl FjallEngine {
             compacting: Mutex::default(),
             reserve: Mutex::new(reserve),
             numbers: Mutex::new(numbers),
-            failed_run: Mutex::default(),
+            failed_runs: Mutex::default(),
             drops: Mutex::default(),
             cache_bytes: options.cache_bytes,
             failure: OnceLock::new(),

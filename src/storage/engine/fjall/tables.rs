@@ -2,10 +2,11 @@
 //!
 //! A full disk ends only the run or the drop. Compactions treat the new tables like those of flushes.
 
+use std::sync::MutexGuard;
 use std::thread;
 use std::time::Duration;
 
-use lsm_tree::{AbstractTree as _, InternalValue, KeyRange, Table};
+use lsm_tree::{AbstractTree as _, InternalValue, KeyRange, SequenceNumberCounter, Table};
 
 use quorate_base::env::sync::Locked as _;
 use quorate_base::injected::is_injected;
@@ -79,34 +80,41 @@ impl Shared {
         self.check()?;
 
         let first_table = self.tree.next_table_id();
-        match self.ingest(pairs, &mut reserve)? {
+        let filled = self.tree.ingestion().and_then(|mut ingestion| {
+            pairs.into_iter().try_for_each(|(key, value)| ingestion.write(key, value))?;
+            Ok(ingestion)
+        });
+        // Without the table of the flush below: a compaction can replace that one while a scan still reads it.
+        let tables = first_table..self.tree.next_table_id();
+
+        let finished = match filled {
+            Ok(ingestion) => {
+                let _no_change = self.empty_memtable(&mut reserve)?;
+                ingestion.finish()
+            }
+            Err(error) => Err(error),
+        };
+        match finished {
             Ok(()) => Ok(()),
             Err(error) if is_disk_full(&error) => {
-                self.failed_run.locked().get_or_insert(first_table);
+                self.failed_runs.locked().extend(tables);
                 Err(EngineError::NoSpace)
             }
             Err(error) => Err(self.failed("write a sorted run", error)),
         }
     }
 
-    /// The inner error concerns only the run.
-    fn ingest(&self, pairs: Vec<Pair>, reserve: &mut Reserve) -> Result<lsm_tree::Result<()>, EngineError> {
-        let filled = self.tree.ingestion().and_then(|mut ingestion| {
-            pairs.into_iter().try_for_each(|(key, value)| ingestion.write(key, value))?;
-            Ok(ingestion)
-        });
-        let ingestion = match filled {
-            Ok(ingestion) => ingestion,
-            Err(error) => return Ok(Err(error)),
-        };
-
-        // `finish` seals the memtable and flushes it. If that failed, later flushes would find an empty memtable and report
-        // success. So the memtable is flushed as usual before, and stays empty until the end.
+    /// Flushes the memtable, which stays empty while the result lives. The end of a run would otherwise seal and flush it. If that
+    /// failed, later flushes would find an empty memtable and report success.
+    fn empty_memtable(
+        &self,
+        reserve: &mut Reserve,
+    ) -> Result<MutexGuard<'_, SequenceNumberCounter>, EngineError> {
         let numbers = self.numbers.locked();
         if !is_injected("run-seals-memtable") {
             self.flush_sealed(self.seal(&numbers, reserve)?, reserve)?;
         }
-        Ok(ingestion.finish())
+        Ok(numbers)
     }
 
     /// Looks in the order in which a flush moves records, so that none can pass unseen.
