@@ -9,6 +9,7 @@ mod cluster;
 mod loads;
 mod readers;
 
+use std::cell::Cell;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
@@ -107,7 +108,8 @@ async fn watched(cluster: &Cluster, name: &str, load: impl Future<Output = ()>) 
         ended = timeout(LOAD_MAX, load) => ended.unwrap_or_else(|_| panic!("{name}: some clients have no answer")),
     }
 
-    drop(stop);
+    // The probe may have failed already.
+    let _ = stop.send(());
     let slowest = probe.await.unwrap();
     println!(
         "{name}: {:.1?}, at most {peak_mib:?} MiB, slowest small request {slowest:.2?}",
@@ -118,8 +120,9 @@ async fn watched(cluster: &Cluster, name: &str, load: impl Future<Output = ()>) 
 async fn slowest_small_request(address: String, stopped: oneshot::Receiver<()>) -> Duration {
     let kv = Kv::new(cluster::client_of_one(&address));
     let mut slowest = Duration::ZERO;
+    let has_load_ended = Cell::new(false);
     let requests = async {
-        for key in ["near/small", "far/small"].into_iter().cycle() {
+        for key in ["near/small", "far/small"].into_iter().cycle().take_while(|_| !has_load_ended.get()) {
             let began = Instant::now();
             kv.put(key.into(), "v".into(), Default::default()).await.expect("a small put has failed");
             let written = Instant::now();
@@ -129,9 +132,16 @@ async fn slowest_small_request(address: String, stopped: oneshot::Receiver<()>) 
         }
     };
 
+    // The request in progress counts, unless the test has failed.
+    let failed = async {
+        if stopped.await.is_ok() {
+            has_load_ended.set(true);
+            std::future::pending::<()>().await;
+        }
+    };
     tokio::select! {
         () = requests => {}
-        _ = stopped => {}
+        () = failed => {}
     }
     slowest
 }

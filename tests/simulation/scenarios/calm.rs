@@ -84,6 +84,7 @@ fn no_request_takes_a_pause_in_a_calm_cluster() {
             let_lead(cluster, &admin, key, node).await;
             put(&kv, &[key]).await;
         }
+        // Calm means that nothing has changed for some time: the groups are idle, and all nodes have the new routes.
         sleep(Duration::from_secs(5)).await;
 
         let pauses = Arc::<AtomicU64>::default();

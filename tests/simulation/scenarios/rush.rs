@@ -27,6 +27,16 @@ async fn number_of(kv: &Kv, key: &'static str) -> i64 {
     found.map_or(0, |found| number::parse(&found.value).unwrap())
 }
 
+/// Returns when other tasks have changed a number by ten.
+async fn wait_for_additions(kv: &Kv, key: &'static str) {
+    let before = number_of(kv, key).await;
+    let deadline = Instant::now() + Duration::from_secs(10);
+    while number_of(kv, key).await.abs_diff(before) < 10 {
+        assert!(Instant::now() < deadline, "no task adds to {key}");
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
 /// The stock is the last key in their order, so the transaction must move it to the front.
 async fn buy(txn: Transaction, buyer: usize, reads: bool) -> Result<(), FunctionError> {
     if reads {
@@ -79,7 +89,7 @@ fn readers_of_the_hot_key_complete_during_a_rush() {
                 (0..12).map(|buyer| add_for_ever(buying.clone(), buyer, first)).collect();
 
             for changed in [STOCK, "m/report"] {
-                sleep(Duration::from_millis(300)).await;
+                wait_for_additions(&reading, STOCK).await;
                 let copied = reading.transact(async |txn| {
                     txn.put(changed, txn.get(STOCK).await?.unwrap_or_default());
                     Ok(())
@@ -105,7 +115,7 @@ fn a_transaction_that_scans_many_hot_keys_needs_few_runs() {
             }
         };
         let _adding: JoinSet<()> = (0..12).map(|number| add(kv.clone(), number)).collect();
-        sleep(Duration::from_millis(300)).await;
+        wait_for_additions(&kv, "a/11").await;
 
         let runs = AtomicU32::new(0);
         let counted = kv.transact(async |txn| {
