@@ -70,7 +70,7 @@ pub(super) struct LastRound {
 }
 
 /// A leader's own state at the start of the round.
-struct Claim {
+struct LeaderState {
     term: u64,
     position: Position,
     membership: Arc<StoredMembership>,
@@ -105,12 +105,12 @@ impl Group {
         let questions = &self.inner.questions;
         let position = match self.leading() {
             Ok(_) => {
-                let claim = self.claim_at_rest()?;
-                let (to, node) = self.sufficient_voter(&claim)?;
+                let leader = self.leader_state_at_rest()?;
+                let (to, node) = self.sufficient_voter(&leader)?;
                 let question =
                     questions.terms.ask(node, Route { group: self.id(), from: self.replica(), to });
                 let term = timeout(QUICK_MAX, question).await.ok().flatten();
-                term.filter(|term| *term <= claim.term).map(|_| claim.position)
+                term.filter(|term| *term <= leader.term).map(|_| leader.position)
             }
             Err(Error::NotLeader { leader: Some(leader), .. }) if self.seems_at_rest() => {
                 let confirmation = Confirmation { replica: self.replica(), term: self.term().ok()? };
@@ -137,16 +137,16 @@ impl Group {
     /// As [`Group::read_position_for`], if that needs no message.
     pub fn read_position_at_once(&self, follower: Confirmation) -> Option<Position> {
         self.expect_follower_readers(follower.replica.kind());
-        let claim = self.claim_at_rest().filter(|claim| follower.term <= claim.term)?;
+        let leader = self.leader_state_at_rest().filter(|leader| follower.term <= leader.term)?;
 
         let confirmed = BTreeSet::from([self.replica(), follower.replica]);
-        let voter_sets = claim.membership.membership().get_joint_config();
-        if is_majority(voter_sets, &confirmed) { Some(claim.position) } else { None }
+        let voter_sets = leader.membership.membership().get_joint_config();
+        if is_majority(voter_sets, &confirmed) { Some(leader.position) } else { None }
     }
 
     /// A voter that has confirmed the last round, and is a majority together with this replica.
-    fn sufficient_voter(&self, claim: &Claim) -> Option<(ReplicaId, NodeId)> {
-        let membership = claim.membership.membership();
+    fn sufficient_voter(&self, leader: &LeaderState) -> Option<(ReplicaId, NodeId)> {
+        let membership = leader.membership.membership();
         let last = self.inner.last_round();
         let voter = *last.confirmers.iter().find(|voter| **voter != self.replica())?;
 
@@ -170,11 +170,11 @@ impl Group {
 
     async fn read_round(&self, follower: Option<Confirmation>) -> Result<Position> {
         let round = async {
-            let claim = self.claim().await?;
+            let leader = self.leader_state().await?;
             if !is_injected("read-without-majority") {
-                self.confirm(&claim, follower).await?;
+                self.confirm(&leader, follower).await?;
             }
-            Ok(claim.position)
+            Ok(leader.position)
         };
 
         let position = timeout(CONFIRM_MAX, round).await;
@@ -196,16 +196,16 @@ impl Group {
         Ok(vote.map_or(0, |vote| vote.term))
     }
 
-    async fn claim(&self) -> Result<Claim> {
-        match self.claim_at_rest() {
-            Some(claim) => Ok(claim),
-            None => self.claim_from_core().await,
+    async fn leader_state(&self) -> Result<LeaderState> {
+        match self.leader_state_at_rest() {
+            Some(leader) => Ok(leader),
+            None => self.leader_state_from_core().await,
         }
     }
 
-    /// The claim of a leader that has committed its whole log. The metrics alone would not do: openraft publishes them after
+    /// The state of a leader that has committed its whole log. The metrics alone would not do: openraft publishes them after
     /// it has sent a commit. But no entry is committed before it is in the log.
-    fn claim_at_rest(&self) -> Option<Claim> {
+    fn leader_state_at_rest(&self) -> Option<LeaderState> {
         let log = self.inner.store.log().state();
         // Check the leadership too: after a panic of openraft's core, its last metrics stay.
         let vote = log.vote.filter(|vote| self.leading() == Ok(vote.term))?;
@@ -221,16 +221,16 @@ impl Group {
 
         let membership = Arc::clone(&metrics.membership_config);
         if leads && is_own && is_at_rest {
-            Some(Claim { term: vote.term, position, membership })
+            Some(LeaderState { term: vote.term, position, membership })
         } else {
             None
         }
     }
 
-    async fn claim_from_core(&self) -> Result<Claim> {
+    async fn leader_state_from_core(&self) -> Result<LeaderState> {
         let replica = self.replica();
         let raft = self.inner.raft();
-        let claim = raft.with_raft_state(move |state| {
+        let leader = raft.with_raft_state(move |state| {
             let vote = convert::to_vote(state.vote_ref());
             let leads =
                 state.server_state == ServerState::Leader && vote.committed && vote.replica == replica;
@@ -243,28 +243,28 @@ impl Group {
             let position = committed
                 .filter(|committed| committed.term == vote.term)
                 .or(state.log_ids.last().map(convert::to_position));
-            Some(Claim {
+            Some(LeaderState {
                 term: vote.term,
                 position: position.unwrap_or_default(),
                 membership: Arc::clone(state.membership_state.effective()),
             })
         });
 
-        let claim = claim.await.map_err(|fatal| self.inner.stopped(&fatal))?;
-        claim.ok_or_else(|| self.not_leading())
+        let leader = leader.await.map_err(|fatal| self.inner.stopped(&fatal))?;
+        leader.ok_or_else(|| self.not_leading())
     }
 
     /// Returns when a majority has confirmed that it has not voted in a later term.
-    async fn confirm(&self, claim: &Claim, follower: Option<Confirmation>) -> Result<()> {
+    async fn confirm(&self, leader: &LeaderState, follower: Option<Confirmation>) -> Result<()> {
         let not_leader = || Error::NotLeader { group: self.id(), leader: None };
         let replica = self.replica();
-        let membership = claim.membership.membership();
+        let membership = leader.membership.membership();
         let voter_sets = membership.get_joint_config();
 
         // The local term was read in this round.
         let mut confirmed = BTreeSet::from([replica]);
         if let Some(follower) = follower {
-            if follower.term > claim.term {
+            if follower.term > leader.term {
                 return Err(not_leader());
             }
             confirmed.insert(follower.replica);
@@ -292,7 +292,7 @@ impl Group {
             tokio::select! {
                 biased;
                 Some((voter, term)) = answers.next() => {
-                    if term > claim.term {
+                    if term > leader.term {
                         return Err(not_leader());
                     }
                     confirmed.insert(voter);

@@ -50,7 +50,7 @@ use crate::request::forward::Local;
 use crate::request::repeat::{Repeatable, repeat};
 
 /// Attempts of a batch read before it delays writes of its keys.
-const ATTEMPTS_WITHOUT_HOLD: usize = 2;
+const ATTEMPTS_WITHOUT_DELAY: usize = 2;
 
 /// Answers a request for stored keys if the caller has the right.
 pub(crate) fn serve_keys<'a>(
@@ -396,7 +396,7 @@ async fn is_request_id_reused(
 /// miss one that was acknowledged earlier in another shard.
 async fn read_together(host: &Host, batch: &Mutex<BatchRead>, context: Context<'_>) -> Result<()> {
     let mut changed = None;
-    for _ in 0..ATTEMPTS_WITHOUT_HOLD {
+    for _ in 0..ATTEMPTS_WITHOUT_DELAY {
         changed = read_once(host, batch, context).await?;
         if changed.is_none() {
             return Ok(());

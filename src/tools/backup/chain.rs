@@ -107,7 +107,7 @@ impl Chain {
     }
 
     /// Puts an earlier backup first if the chain can continue it. They must be added from the newest to the oldest, until the
-    /// chain is complete. Returns false if no earlier one can complete it.
+    /// chain is complete. Returns false if no earlier one can complete it, and true also for a backup that was skipped.
     pub fn add(&mut self, mut earlier: Backup) -> bool {
         let last = &self.last().manifest;
         let manifest = &earlier.manifest;
@@ -119,7 +119,7 @@ impl Chain {
             return true;
         }
 
-        // Nothing has the state that the first ones continue. A later one can also have the changes of their time.
+        // If the oldest backup of the chain continues one that is missing, drop it: the next one may also have its changes.
         while self.backups.len() > 1 && self.changes_since() > Some(at) {
             self.backups.remove(0);
         }

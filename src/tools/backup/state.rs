@@ -158,7 +158,7 @@ impl<'a> PartReader<'a> {
             return Ok(self.records.next().map_or(NextKey::EndOfPart, NextKey::Version));
         };
 
-        // A change before the part belongs to a range without a full file.
+        // Skip a change that the full file includes, and one before this part: its range has no full file.
         let is_in_full_file = change.version <= self.part.full.entry.to;
         if is_in_full_file || !range.contains(&change.key) {
             return Ok(NextKey::Skipped);
