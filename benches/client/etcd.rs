@@ -1,6 +1,9 @@
 //! The few messages of the etcd API that the benchmarks need.
 
+use std::time::Duration;
+
 use bytes::Bytes;
+use tokio::time::{Instant, sleep};
 
 use super::connection::Connection;
 use crate::Failed;
@@ -10,6 +13,9 @@ pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
 pub(crate) const TXN: &str = "/etcdserverpb.KV/Txn";
 pub(crate) const COMPACT: &str = "/etcdserverpb.KV/Compact";
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
+
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(30);
+const LEADER_POLL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Header {
@@ -125,13 +131,18 @@ struct StatusResponse {
     leader: u64,
 }
 
-/// The index of the leader among nodes with the etcd API.
+/// The index of the leader among nodes with the etcd API. Waits for one: a new keyspace of Quorate gets a new shard, and that
+/// shard's leader may move.
 pub(crate) async fn leader_among(addresses: &[String]) -> Result<usize, Failed> {
-    for (index, address) in addresses.iter().enumerate() {
-        let status: StatusResponse = Connection::open(address, None).await?.call(STATUS, &()).await?;
-        if status.leader != 0 && status.leader == status.header.unwrap_or_default().member {
-            return Ok(index);
+    let end = Instant::now() + LEADER_WAIT_MAX;
+    while Instant::now() < end {
+        for (index, address) in addresses.iter().enumerate() {
+            let status: StatusResponse = Connection::open(address, None).await?.call(STATUS, &()).await?;
+            if status.leader != 0 && status.leader == status.header.unwrap_or_default().member {
+                return Ok(index);
+            }
         }
+        sleep(LEADER_POLL).await;
     }
-    Err("there is no leader".into())
+    Err(format!("there is no leader after {LEADER_WAIT_MAX:?}").into())
 }
