@@ -192,7 +192,7 @@ pub enum Operation {
     Put { key: Key, value: Value },
     /// Remove a key.
     Delete { key: Key },
-    /// Add to the number that a key has, see [`number`](crate::types::number).
+    /// Add to the number that a key has, see [`number`].
     Add {
         key: Key,
         /// What is added; may be negative.
