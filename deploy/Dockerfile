@@ -1,24 +1,39 @@
 # Builds Quorate from source. The machine needs only Docker.
 ARG RUST_IMAGE=rust:1.95-bookworm
-FROM ${RUST_IMAGE} AS build
-WORKDIR /build
+
+# The packages with empty sources. This changes only with the manifests, so Docker keeps the compiled dependencies.
+FROM ${RUST_IMAGE} AS outline
+WORKDIR /outline
 COPY Cargo.toml Cargo.lock ./
-# Has the page size for ARM.
-COPY .cargo .cargo
-# Not built, but Cargo.toml refers to files in these folders.
 COPY benches benches
 COPY tests tests
 COPY src src
+RUN find . -type f ! -name 'Cargo.*' ! -name lib.rs ! -name main.rs -delete \
+    && find . -type d -empty -delete \
+    && find . -name '*.rs' -exec truncate --size 0 {} + \
+    && echo 'fn main() {}' >src/main.rs
+
+FROM ${RUST_IMAGE} AS build
+RUN command -v python3 || (apt-get update && apt-get install --yes --no-install-recommends python3)
+WORKDIR /build
+# Has the page size for ARM.
+COPY .cargo .cargo
+COPY --from=outline /outline .
+# Linked statically, so that the final image needs no libraries.
+ENV RUSTFLAGS="-C target-feature=+crt-static"
+RUN cargo build --locked --profile image --bin quorate --target "$(rustc --print host-tuple)"
+
 COPY LICENSE-APACHE LICENSE-MIT ./
 COPY deploy/notices deploy/notices
-RUN command -v python3 || (apt-get update && apt-get install --yes --no-install-recommends python3)
 RUN install -D --mode 644 --target-directory /doc LICENSE-APACHE LICENSE-MIT \
     && python3 deploy/notices >/doc/THIRD-PARTY-NOTICES
+
+COPY src src
 # For `quorate --version`: --build-arg QUORATE_COMMIT=$(git rev-parse --short=8 HEAD)
 ARG QUORATE_COMMIT
-# Linked statically, so that the final image needs no libraries.
-RUN RUSTFLAGS="-C target-feature=+crt-static" cargo build --locked --profile image --bin quorate \
-        --target "$(rustc -vV | sed -n 's/^host: //p')" \
+# Cargo would take the empty packages for current, since they are newer than the sources.
+RUN find src -name '*.rs' -exec touch {} + \
+    && cargo build --locked --profile image --bin quorate --target "$(rustc --print host-tuple)" \
     && cp target/*/image/quorate /quorate
 
 FROM scratch
