@@ -12,33 +12,10 @@
 //! Node and replica ids are never reused, so a node with a wiped disk cannot vote under its former id. The README of the
 //! repository has the guarantees for clients.
 //!
-//! # One put
+//! # Requests
 //!
-//! | component | action |
-//! |---|---|
-//! | [`client::Kv::put`] | creates the request id |
-//! | [`client::Sender`] | selects a node and retries with the same id |
-//! | [`wire::channel`] | sends it as a gRPC `Write`, in the stream `Kv.Requests` or as a separate call; other clients may call `Put` |
-//! | [`server::ports`] | checks limits and converts the request, in `grpc/key_calls.rs` |
-//! | [`server::handler`] | sets the time limit, and checks the caller's rights on the key |
-//! | `server/keys/key_requests.rs` | finds the shard, forwards the request to its leader, and retries until the deadline; the receiver does not forward it again |
-//! | [`node::replicas::proposer`] | assigns timestamps; combines waiting writes into one log entry |
-//! | [`raft`] | replicates the entry to the followers |
-//! | [`wal`] | syncs the entry, together with those of other groups; a majority commits it |
-//! | [`shard::apply`], [`mvcc`] | compute the result and add the new version of the key |
-//! | [`engine`] | adds the version and the applied position to [`engine::buffer`] in one atomic batch; the buffer later writes them to its files, and to sled or fjall when it needs the memory |
-//!
-//! The put is durable when its entry is committed. The leader answers after it has synced and applied the entry. A retry is
-//! appended to the log again; `shard/apply_write.rs` finds its request id and returns the first result.
-//!
-//! All replicas apply the entry, and the result depends only on their state and the entry.
-//!
-//! Routes in clients and nodes are hints. The replica checks the key range, and after an error for an outdated route, the
-//! node looks up the key again. For a linearizable read, [`node::replicas::barrier`] gets a position
-//! from the leader, and the local replica responds when it has applied that position.
-//!
-//! The engine is flushed in the background ([`node::replicas::checkpoint`]). After a crash, the log restores
-//! what was not flushed. Log entries are removed only after a flush that covers them.
+//! `docs/internals.md` follows a put and a get through the code, and explains timestamps, floors and holds. The main stations are
+//! [`client::Sender`], [`server::handler`], [`node::replicas::proposer`], [`raft`], [`wal`], [`shard::apply`] and [`engine`].
 //!
 //! Clients of etcd are served by [`etcd`] and `server/etcd`, a layer over conditional writes in one shard.
 //!
@@ -73,8 +50,8 @@
 //! | `quorate` | [`cli`] | all |
 //!
 //! This is also the reading order. Inside a package, each module uses only the modules that `lib.rs` declares above
-//! it. A file whose documentation contains the word *Pure* has no tasks, clocks, random numbers, files or sockets. Each
-//! external library is used in one place: openraft in [`raft`], sled in `engine/sled.rs`, tonic in [`wire`]
+//! it. A file whose documentation contains the word *Pure* has no tasks, clocks, random numbers, files or sockets. The
+//! main libraries are each used in one place: openraft in [`raft`], sled in `engine/sled.rs`, tonic in [`wire`]
 //! and `server/ports`. `tests/quick/tidy.rs` checks these rules.
 
 pub use quorate_api::{error, etcd, standby_record, wire};

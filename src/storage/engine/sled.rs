@@ -4,8 +4,7 @@
 //!
 //! - **Disk barriers.** sled flushes with `sync_file_range`, which does not flush the disk's cache. In
 //!   simulated power cuts, acknowledged data was lost every time. So this file defines that function for the
-//!   whole binary, as `fdatasync`, and every start checks that a flush calls it. This is the only unsafe code
-//!   in the project.
+//!   whole binary, as `fdatasync`, and every start checks that a flush calls it.
 //! - **Detection of damage.** sled treats some damage as the end of its log, and then serves older values. So
 //!   `inspect.rs` checks the files before sled opens them, and `flush_count.rs` detects that sled has lost a
 //!   flush.
