@@ -12,8 +12,8 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use parts::{
-    backup, contention, full_etcd, idle, large, neighbors, nodes, read_replicas, requests, restore, shop,
-    sustained, terabyte, watches, wide,
+    backup, full_etcd, idle, large, neighbors, nodes, read_replicas, requests, restore, shop, sustained,
+    terabyte, watches, wide,
 };
 
 type Failed = Box<dyn std::error::Error + Send + Sync>;
@@ -57,8 +57,6 @@ enum Part {
     Backup(backup::Args),
     /// Compare the speed of one user alone and beside a user that floods the cluster
     Neighbors(neighbors::Args),
-    /// Measure clients that compete for the first job of a queue, and large writes to two shards
-    Contention(contention::Args),
     /// Compare sales of one product to many buyers with etcd, and check them through faults
     Shop(shop::Args),
 }
@@ -94,7 +92,6 @@ async fn run(part: Part) -> Result<(), Failed> {
         Part::Backup(args) => backup::run(&args, directory).await?,
         Part::Neighbors(args) => neighbors::run(&args, directory).await?,
         Part::Shop(args) => shop::run(&args, directory).await?,
-        Part::Contention(args) => contention::run(&args, directory).await?,
     }
     Ok(())
 }

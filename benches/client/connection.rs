@@ -5,7 +5,6 @@ use std::future::poll_fn;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use h2::client::{Builder, SendRequest};
-use h2::{RecvStream, SendStream};
 use http::header::{CONTENT_TYPE, TE};
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderValue, Method, Request, Uri};
@@ -90,20 +89,6 @@ impl Connection {
         decode(received)
     }
 
-    /// Begins a call with a stream in both directions, and sends its first message.
-    pub(super) async fn open_stream(
-        &mut self,
-        path: &'static str,
-        first: &impl Message,
-    ) -> Result<(Outgoing, Incoming), Failed> {
-        poll_fn(|context| self.requests.poll_ready(context)).await?;
-        let (response, body) = self.requests.send_request(self.head(path)?, false)?;
-        let mut outgoing = Outgoing(body);
-        outgoing.send(first)?;
-        let (head, body) = response.await?.into_parts();
-        Ok((outgoing, Incoming { headers: head.headers, body, received: BytesMut::new() }))
-    }
-
     fn head(&self, path: &'static str) -> Result<Request<()>, Failed> {
         let uri = Uri::builder().scheme(Scheme::HTTP).authority(self.authority.clone());
         let mut head = Request::new(());
@@ -113,50 +98,6 @@ impl Connection {
         head.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
         Ok(head)
     }
-}
-
-/// The messages of a stream to the node.
-pub(super) struct Outgoing(SendStream<Bytes>);
-
-impl Outgoing {
-    /// Does not wait. The connection keeps the message until the node accepts it.
-    pub(super) fn send(&mut self, message: &impl Message) -> Result<(), Failed> {
-        Ok(self.0.send_data(encode(message)?, false)?)
-    }
-}
-
-/// The messages of a stream from the node.
-pub(super) struct Incoming {
-    headers: HeaderMap,
-    body: RecvStream,
-    received: BytesMut,
-}
-
-impl Incoming {
-    /// The next message. The end of the stream is an error.
-    pub(super) async fn receive<S: Message + Default>(&mut self) -> Result<S, Failed> {
-        loop {
-            if let Some(length) = complete_length(&self.received) {
-                self.received.advance(PREFIX_BYTES);
-                return Ok(S::decode(self.received.split_to(length).freeze())?);
-            }
-            let Some(part) = self.body.data().await else { break };
-            let part = part?;
-            self.body.flow_control().release_capacity(part.len())?;
-            self.received.extend_from_slice(&part);
-        }
-        let trailers = self.body.trailers().await?;
-        check(trailers.as_ref().unwrap_or(&self.headers))?;
-        Err("the node has ended the stream".into())
-    }
-}
-
-/// The length of the first message without its prefix, if all of it has arrived.
-fn complete_length(received: &[u8]) -> Option<usize> {
-    let (prefix, rest) = received.split_first_chunk::<PREFIX_BYTES>()?;
-    let [_, length @ ..] = *prefix;
-    let length = u32::from_be_bytes(length) as usize;
-    (length <= rest.len()).then_some(length)
 }
 
 fn encode(message: &impl Message) -> Result<Bytes, Failed> {

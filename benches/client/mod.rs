@@ -1,25 +1,20 @@
-//! One client for all stores: a gRPC call with the messages of the store. Quorate has two further ways.
+//! One client for all stores: a gRPC call with the messages of the store. Quorate also has its library.
 
 pub(crate) mod connection;
-mod stream;
 pub(crate) mod library;
 pub(crate) mod etcd;
 pub(crate) mod watch;
 
 use std::fmt;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
 use quorate::client::Kv;
 use quorate::types::KeyRange;
 use quorate::wire::proto::v1;
-use quorate::wire::proto::v1::numbered_answer::Kind as Answer;
-use quorate::wire::proto::v1::numbered_request::Kind as Request;
 use quorate::wire::tls::directory::ClientTls;
 
 use self::connection::Connection;
-use self::stream::RequestStream;
 use crate::Failed;
 
 /// The API of a store.
@@ -32,8 +27,6 @@ pub(crate) enum Api {
 /// How requests reach Quorate's own API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub(crate) enum Way {
-    /// One Kv.Requests stream to each node for all clients; scans are calls, and so are requests that find it full
-    Stream,
     /// One gRPC call for each request; about 32 clients share a connection
     Calls,
     /// The client library for Rust, which chooses the node itself; all clients share one Kv
@@ -43,7 +36,6 @@ pub(crate) enum Way {
 impl fmt::Display for Way {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Way::Stream => "stream",
             Way::Calls => "calls",
             Way::Library => "library",
         })
@@ -61,32 +53,15 @@ pub(crate) struct Client {
 /// What a [`Way`] needs besides the connection.
 #[derive(Clone)]
 enum Transport {
-    Stream(Arc<RequestStream>),
     Calls,
-    /// Its futures are boxed. Otherwise their size would slow the other ways down.
+    /// Its futures are boxed. Otherwise their size would slow calls down.
     Library(Kv),
-}
-
-impl Transport {
-    /// Sends a request through the stream. `None`: the request needs a call.
-    async fn maybe_stream(&self, request: impl FnOnce() -> Request) -> Result<Option<Answer>, Failed> {
-        match self {
-            Transport::Stream(stream) => stream.send(request()).await,
-            Transport::Calls | Transport::Library(_) => Ok(None),
-        }
-    }
 }
 
 impl Client {
     /// Connects to a node, without TLS if `tls` is `None`.
     pub(crate) async fn open(api: Api, address: &str, tls: Option<ClientTls>) -> Result<Client, Failed> {
         Ok(Client { api, connection: Connection::open(address, tls).await?, transport: Transport::Calls })
-    }
-
-    /// Changes a client of Quorate to [`Way::Stream`].
-    pub(crate) async fn open_stream(&mut self) -> Result<(), Failed> {
-        self.transport = Transport::Stream(Arc::new(RequestStream::open(&mut self.connection).await?));
-        Ok(())
     }
 
     /// Changes a client of Quorate to [`Way::Library`].
@@ -99,14 +74,9 @@ impl Client {
         let connection = &mut self.connection;
         match (self.api, &self.transport) {
             (Api::Quorate, Transport::Library(kv)) => Box::pin(library::put(kv, key, value)).await,
-            (Api::Quorate, transport) => {
+            (Api::Quorate, Transport::Calls) => {
                 let request = v1::PutRequest { key, value, ..Default::default() };
-                let streamed = transport.maybe_stream(|| Request::Put(request.clone())).await?;
-                let answer: v1::PutResponse = match streamed {
-                    Some(Answer::Put(answer)) => answer,
-                    Some(other) => return Err(unexpected(&other)),
-                    None => connection.call("/quorate.v1.Kv/Put", &request).await?,
-                };
+                let answer: v1::PutResponse = connection.call("/quorate.v1.Kv/Put", &request).await?;
                 Ok(answer.version)
             }
             (Api::Etcd, _) => {
@@ -122,15 +92,10 @@ impl Client {
         let connection = &mut self.connection;
         let is_found = match (self.api, &self.transport) {
             (Api::Quorate, Transport::Library(kv)) => Box::pin(library::get(kv, key, from_follower)).await?,
-            (Api::Quorate, transport) => {
+            (Api::Quorate, Transport::Calls) => {
                 let read = if from_follower { v1::ReadKind::Follower } else { v1::ReadKind::Linearizable };
                 let request = v1::GetRequest { key, read: read.into(), ..Default::default() };
-                let streamed = transport.maybe_stream(|| Request::Get(request.clone())).await?;
-                let answer: v1::GetResponse = match streamed {
-                    Some(Answer::Get(answer)) => answer,
-                    Some(other) => return Err(unexpected(&other)),
-                    None => connection.call("/quorate.v1.Kv/Get", &request).await?,
-                };
+                let answer: v1::GetResponse = connection.call("/quorate.v1.Kv/Get", &request).await?;
                 answer.found.is_some()
             }
             (Api::Etcd, _) => {
@@ -163,14 +128,9 @@ impl Client {
             (Api::Quorate, Transport::Library(kv)) => {
                 Box::pin(library::compare_and_set(kv, keys, value)).await
             }
-            (Api::Quorate, transport) => {
+            (Api::Quorate, Transport::Calls) => {
                 let request = conditional_write(keys, value);
-                let streamed = transport.maybe_stream(|| Request::Write(request.clone())).await?;
-                let answer: v1::WriteResponse = match streamed {
-                    Some(Answer::Write(answer)) => answer,
-                    Some(other) => return Err(unexpected(&other)),
-                    None => connection.call("/quorate.v1.Kv/Write", &request).await?,
-                };
+                let answer: v1::WriteResponse = connection.call("/quorate.v1.Kv/Write", &request).await?;
                 match answer.outcome {
                     Some(v1::write_response::Outcome::Done(done)) => Ok(done.version),
                     other => Err(format!("compare-and-set: {other:?}").into()),
@@ -191,7 +151,7 @@ impl Client {
     pub(crate) async fn transact(&mut self, reads: &library::Reads, value: &Bytes) -> Result<(), Failed> {
         match &self.transport {
             Transport::Library(kv) => Box::pin(library::transact(kv, reads, value)).await,
-            Transport::Stream(_) | Transport::Calls => Err("a transaction needs the client library".into()),
+            Transport::Calls => Err("a transaction needs the client library".into()),
         }
     }
 
@@ -233,7 +193,7 @@ impl Client {
             (Api::Quorate, Transport::Library(kv)) => {
                 Box::pin(library::scan(kv, KeyRange { start, end: Some(end) }, limit)).await?
             }
-            (Api::Quorate, Transport::Stream(_) | Transport::Calls) => {
+            (Api::Quorate, Transport::Calls) => {
                 let range = Some(v1::KeyRange { start, end });
                 let request = v1::ScanRequest { range, limit, ..Default::default() };
                 let pages: Vec<v1::ScanResponse> =
@@ -269,8 +229,4 @@ fn conditional_write(keys: &[(Bytes, u64)], value: &Bytes) -> v1::WriteRequest {
         operations: keys.iter().map(put).collect(),
         ..Default::default()
     }
-}
-
-fn unexpected(answer: &Answer) -> Failed {
-    format!("the answer is of another kind than its request: {answer:?}").into()
 }

@@ -12,11 +12,6 @@ use crate::client::watch::PrefixWatch;
 
 /// One client.
 pub(crate) trait Worker: Send + 'static {
-    /// Whether the client has no request left.
-    fn has_ended(&self) -> bool {
-        false
-    }
-
     /// Sends the next request and waits for its response.
     fn request(&mut self) -> impl Future<Output = Result<(), Failed>> + Send;
 }
@@ -81,7 +76,7 @@ pub(crate) async fn after(time: Duration) -> Result<(), Failed> {
     Ok(())
 }
 
-/// Runs the clients until `end` completes, or until all have ended. `end` starts after the warm-up, which is not measured.
+/// Runs the clients until `end` completes. `end` starts after the warm-up, which is not measured.
 pub(crate) async fn run<W: Worker>(
     workers: &mut Vec<W>,
     warm_up: Duration,
@@ -89,22 +84,14 @@ pub(crate) async fn run<W: Worker>(
 ) -> Result<Done, Failed> {
     let (begin, is_stopped) = (Instant::now() + warm_up, Arc::new(AtomicBool::new(false)));
     let running = workers.drain(..).map(|worker| drive(worker, begin, Arc::clone(&is_stopped)));
-    let mut running = std::pin::pin!(running.collect::<JoinSet<_>>().join_all());
-    let end = async {
-        sleep(warm_up).await;
-        end.await
-    };
-    let results = tokio::select! {
-        biased;
-        results = &mut running => results,
-        ended = end => {
-            ended?;
-            is_stopped.store(true, Ordering::Relaxed);
-            running.await
-        }
-    };
+    let running: JoinSet<_> = running.collect();
+
+    sleep(warm_up).await;
+    end.await?;
+    is_stopped.store(true, Ordering::Relaxed);
+
     let mut all = Done::default();
-    for (worker, done) in results {
+    for (worker, done) in running.join_all().await {
         workers.push(worker);
         all.add(done);
     }
@@ -114,7 +101,7 @@ pub(crate) async fn run<W: Worker>(
 /// The speed is measured from one response to a later one, so that slow requests count correctly in a short turn.
 async fn drive<W: Worker>(mut worker: W, begin: Instant, is_stopped: Arc<AtomicBool>) -> (W, Done) {
     let (mut done, mut first) = (Done::default(), None);
-    while !worker.has_ended() {
+    loop {
         let sent = Instant::now();
         let result = worker.request().await;
         let now = Instant::now();

@@ -7,4 +7,3 @@ pub(crate) mod probe;
 pub(crate) mod turns;
 pub(crate) mod speed;
 pub(crate) mod chart;
-pub(crate) mod records;

@@ -1,7 +1,6 @@
 //! The requests that all stores get, and the clients that send them.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,7 +18,7 @@ use crate::client::watch::PrefixWatch;
 use crate::client::{Client, Way, library};
 use crate::stores::Routes;
 
-/// Clients with calls that share a connection. With the stream, all clients share one for each node.
+/// Clients with calls that share a connection.
 const CLIENTS_PER_CONNECTION: usize = 32;
 /// Clients that share an instance of the library, as in one application. An instance limits its requests in progress.
 const CLIENTS_PER_LIBRARY: usize = 512;
@@ -37,16 +36,10 @@ const OWN: &str = "own/";
 pub(crate) enum Operation {
     /// Stores a value
     Put,
-    /// The same with a Zipfian distribution: the key with the number n gets a share in proportion to 1/n
-    ZipfianPut,
-    /// The same with new keys in ascending order
-    SequentialPut,
     /// Reads a key, linearizable
     Get,
     /// Reads a key from the answering node, possibly out of date
     FollowerGet,
-    /// Stores and reads in turn
-    Half,
     /// Compares a version and stores a value
     CompareAndSet,
     /// The same with 2 KiB and a watch that receives the previous values, as in Kubernetes; needs --etcd-api
@@ -142,7 +135,6 @@ impl Load {
         let sets = match routes.way {
             Way::Calls => self.clients.div_ceil(CLIENTS_PER_CONNECTION * used_nodes),
             Way::Library => self.clients.div_ceil(CLIENTS_PER_LIBRARY),
-            Way::Stream => 1,
         };
         let shared = try_join_all((0..sets).map(|_| Connections::open(routes))).await?;
         let senders = (0..self.clients as u64).zip(shared.iter().cycle()).map(|(number, connections)| {
@@ -162,11 +154,8 @@ impl Load {
                 vec![Data::key(first), Data::key(first + half)]
             }
             Operation::Put
-            | Operation::ZipfianPut
-            | Operation::SequentialPut
             | Operation::Get
             | Operation::FollowerGet
-            | Operation::Half
             | Operation::Scan
             | Operation::TransactionScan
             | Operation::TransactionScanTwo
@@ -210,18 +199,10 @@ impl Connections {
             async move { Client::open(routes.api, &address, routes.tls.clone()).await }
         };
         let mut clients = try_join_all(routes.addresses.iter().map(open)).await?;
-        match routes.way {
-            Way::Stream => {
-                for client in &mut clients {
-                    client.open_stream().await?;
-                }
-            }
-            Way::Calls => {}
-            Way::Library => {
-                let channel = library::channel(routes.tls.clone());
-                let kv = Kv::new(library::sender_of(channel, routes.addresses.clone()));
-                clients.iter_mut().for_each(|client| client.use_library(kv.clone()));
-            }
+        if routes.way == Way::Library {
+            let channel = library::channel(routes.tls.clone());
+            let kv = Kv::new(library::sender_of(channel, routes.addresses.clone()));
+            clients.iter_mut().for_each(|client| client.use_library(kv.clone()));
         }
         Ok(Connections { clients, routes: Arc::new(routes.clone()) })
     }
@@ -267,15 +248,6 @@ impl Sender {
 
     /// The first key of the next request.
     fn key(&mut self) -> Key {
-        static SEQUENCE: AtomicU64 = AtomicU64::new(0);
-        if self.load.operation == Operation::SequentialPut {
-            return Data::key(self.load.data.keys + SEQUENCE.fetch_add(1, Ordering::Relaxed));
-        }
-        if self.load.operation == Operation::ZipfianPut {
-            let fraction = self.random.number() as f64 / u64::MAX as f64;
-            return Data::key((self.load.data.keys as f64).powf(fraction) as u64 - 1);
-        }
-
         let following = if self.load.operation == Operation::Scan { SCAN_KEYS } else { 0 };
         match self.own.first() {
             Some((key, _)) => key.clone(),
@@ -293,13 +265,10 @@ impl Worker for Sender {
             Target::Any => self.count as usize % self.connections.clients.len(),
         };
         match self.load.operation {
-            Operation::Half if self.count.is_multiple_of(2) => {
-                self.connections.clients[node].get(key, false).await
-            }
             Operation::Get => self.connections.clients[node].get(key, false).await,
             Operation::FollowerGet => self.connections.clients[node].get(key, true).await,
             Operation::Scan => self.connections.clients[node].scan(key, SCAN_KEYS).await,
-            Operation::Put | Operation::ZipfianPut | Operation::SequentialPut | Operation::Half => {
+            Operation::Put => {
                 let value = self.value();
                 self.connections.clients[node].put(key, value).await.map(drop)
             }

@@ -83,20 +83,6 @@ impl Comparison {
         Comparison { rows: rows.collect() }
     }
 
-    /// Compares states of one store. `results` has the turns in each state.
-    pub(crate) fn of_states(
-        contestant: Contestant<'_>,
-        states: &[&str],
-        results: Vec<Vec<Turn>>,
-    ) -> Comparison {
-        let rows = states.iter().zip(results).map(|(state, turns)| Row {
-            store: format!("{}, {state}", contestant.name()),
-            is_etcd: false,
-            turns,
-        });
-        Comparison { rows: rows.collect() }
-    }
-
     /// `columns` are those that the caller of [`Comparison::print`] fills.
     pub(crate) fn print_header(columns: &[&str]) {
         println!(
@@ -140,7 +126,7 @@ impl Comparison {
         Some(Spread::of_ratios(&self.rows[index].speeds(), &etcd.speeds()))
     }
 
-    pub(crate) fn ratio_to_first(&self, index: usize) -> Spread {
+    fn ratio_to_first(&self, index: usize) -> Spread {
         Spread::of_ratios(&self.rows[index].speeds(), &self.rows[0].speeds())
     }
 }
@@ -154,10 +140,7 @@ impl<'a> OpenTurn<'a> {
     /// Work that a store puts off counts as its processor time, and does not slow the next store down.
     pub(crate) async fn end_when_idle(self, done: Done) -> Result<Turn, Failed> {
         self.store.wait_idle().await?;
-        self.end(done).await
-    }
 
-    pub(crate) async fn end(self, done: Done) -> Result<Turn, Failed> {
         let used = Used::of(self.store).await?.since(&self.before);
         let has_moved_leader = self.store.routes().await?.leaders != self.routes.leaders;
         Ok(Turn { done, used, has_moved_leader })

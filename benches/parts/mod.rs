@@ -13,5 +13,4 @@ pub(crate) mod read_replicas;
 pub(crate) mod idle;
 pub(crate) mod backup;
 pub(crate) mod neighbors;
-pub(crate) mod contention;
 pub(crate) mod shop;

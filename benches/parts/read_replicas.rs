@@ -4,17 +4,16 @@
 use std::path::Path;
 use std::time::Duration;
 
-use quorate::client::kv::WriteOptions;
-use quorate::client::{Admin, Kv};
+use quorate::client::Admin;
 use quorate::testkit::relay::{Link, Rule};
 use tokio::time::{Instant, sleep};
 
 use crate::Failed;
-use crate::client::{Api, Client, Way, library};
+use crate::client::{Api, Client, Way};
 use crate::measure::load::{self, Done, Latencies, Worker};
 use crate::measure::requests::{Data, Load, Operation, Target};
 use crate::measure::speed::{Comparison, WARM_UP_DIVISOR};
-use crate::measure::turns::{Spread, Turns};
+use crate::measure::turns::Turns;
 use crate::stores::cluster::{CHANGE_MAX, Cluster, Setup, timed};
 use crate::stores::limit::Limit;
 use crate::stores::{Contestant, Routes, Store};
@@ -24,8 +23,7 @@ const SHARDS: u64 = 3;
 /// To the far region, in each direction.
 const DELAY: Duration = Duration::from_millis(50);
 const STALENESS_MS: u32 = 5_000;
-/// Reads in the far region. With this pause, each shard is read less often than its answers become too old.
-const RARE_READS: (u64, Duration) = (12, Duration::from_secs(2));
+/// Reads in the far region, and the pause before each.
 const FREQUENT_READS: (u64, Duration) = (1_000, Duration::from_millis(10));
 /// Six nodes and the clients fit on two cores.
 const PERCENT: u64 = 15;
@@ -49,7 +47,7 @@ async fn far_region(args: &Args, directory: &Path) -> Result<(), Failed> {
     // The far nodes stand for other machines. So they use neither the disk of the voters nor their processor time.
     let (memory, mut limits) = (tempfile::tempdir_in("/dev/shm")?, Vec::new());
     let far_data = Some(memory.path());
-    let mut stores = [
+    let stores = [
         start("3 voters", 0, far_data, directory).await?,
         start("with a far region", 2, far_data, directory).await?,
     ];
@@ -59,23 +57,15 @@ async fn far_region(args: &Args, directory: &Path) -> Result<(), Failed> {
     let mut far = Client::open(Api::Quorate, &stores[1].cluster()?.addresses()[VOTERS.len()], None).await?;
     let first = paced_reads(&mut far, (SHARDS, Duration::ZERO)).await?;
     println!("first read of a shard in the far region: {:.1} ms", first.percentile_ms(50));
-    for (name, reads) in [("rare", RARE_READS), ("frequent", FREQUENT_READS)] {
-        let latencies = paced_reads(&mut far, reads).await?;
-        let [median, high, longest] = [50, 99, 100].map(|percent| latencies.percentile_ms(percent));
-        println!(
-            "{name} reads there: median {median:.2} ms, 99 % within {high:.2} ms, longest {longest:.2} ms"
-        );
-    }
+    let latencies = paced_reads(&mut far, FREQUENT_READS).await?;
+    let [median, high, longest] = [50, 99, 100].map(|percent| latencies.percentile_ms(percent));
+    println!(
+        "frequent reads there: median {median:.2} ms, 99 % within {high:.2} ms, longest {longest:.2} ms"
+    );
     println!();
     Comparison::print_header(&["request"]);
     for clients in [1, 64] {
         compare_puts(args, &stores, clients).await?;
-    }
-    let failovers =
-        args.turns.take(&mut stores, async |store, _| failover(store.cluster_mut()?).await).await?;
-    println!("\nseconds without a put after the loss of a leader");
-    for (store, seconds) in stores.iter().zip(failovers) {
-        println!("{}: {}", store.name, Spread::of(seconds));
     }
     Ok(())
 }
@@ -173,25 +163,6 @@ async fn paced_reads(client: &mut Client, (count, pause): (u64, Duration)) -> Re
         latencies.push(sent.elapsed());
     }
     Ok(Latencies(latencies))
-}
-
-/// Kills the leader of the first shard. Returns the seconds until the next put to that shard has succeeded.
-async fn failover(cluster: &mut Cluster) -> Result<f64, Failed> {
-    let key = Data::key(0);
-    let kv =
-        Kv::new(library::sender_of(library::channel(None), cluster.addresses()[..VOTERS.len()].to_vec()));
-    let put = async || kv.put(key.clone(), "1".into(), WriteOptions::default()).await;
-    // Placement needs this time to learn the leader after the last turn.
-    sleep(Duration::from_secs(3)).await;
-    let leader = cluster.routes().await?.leader_of(&key);
-    put().await?;
-    cluster.processes.kill(leader)?;
-    let began = Instant::now();
-    put().await?;
-    let seconds = began.elapsed().as_secs_f64();
-    cluster.processes.start(leader)?;
-    cluster.ready().await?;
-    Ok(seconds)
 }
 
 async fn read_everywhere(routes: &Routes, length: Duration) -> Result<Done, Failed> {

@@ -38,8 +38,8 @@ pub(crate) struct Args {
     /// Send the requests to Quorate through its etcd API
     #[arg(long, conflicts_with_all = ["tls", "shards"])]
     etcd_api: bool,
-    /// How the requests reach Quorate; the library only with the target leader. Another build and the etcd API get calls
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "stream,calls")]
+    /// How the requests reach Quorate; the library only with the target leader. The etcd API gets calls
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "calls,library")]
     ways: Vec<Way>,
     /// Numbers of clients, each with one request at a time
     #[arg(long, value_delimiter = ',', default_value = "1,64,256", value_parser = clap::value_parser!(u16).range(1..))]
@@ -49,7 +49,7 @@ pub(crate) struct Args {
         long,
         value_enum,
         value_delimiter = ',',
-        default_value = "put,get,follower-get,half,compare-and-set,transfer,scan"
+        default_value = "put,get,follower-get,compare-and-set,transfer,scan"
     )]
     operations: Vec<Operation>,
     /// The nodes that receive the requests
@@ -93,10 +93,9 @@ impl Args {
     fn ways_of(&self, load: Load) -> BTreeSet<Way> {
         let used = |way: &Way| match way {
             _ if load.operation.is_transaction() => (load.target == Target::Leader).then_some(Way::Library),
-            Way::Stream | Way::Library if self.etcd_api => Some(Way::Calls),
-            Way::Stream if load.operation == Operation::Scan => Some(Way::Calls),
+            Way::Library if self.etcd_api => Some(Way::Calls),
             Way::Library if load.target == Target::Any => None,
-            Way::Stream | Way::Calls | Way::Library => Some(*way),
+            Way::Calls | Way::Library => Some(*way),
         };
         self.ways.iter().filter_map(used).collect()
     }
@@ -127,7 +126,7 @@ impl Args {
     /// The kinds of Quorate's clusters, with their names.
     fn setups(&self) -> Vec<(&'static str, Setup)> {
         let plain = || Setup { has_etcd_api: self.etcd_api, ..Setup::default() };
-        let other = |program| ("the other build", Setup { program, has_stream: false, ..plain() });
+        let other = |program| ("the other build", Setup { program, ..plain() });
         let other = self.other_build.clone().map(other);
         let tls = self.tls.then(|| ("Quorate with TLS", Setup { has_tls: true, ..plain() }));
         [Some(("Quorate", plain())), other, tls].into_iter().flatten().collect()
@@ -141,8 +140,7 @@ pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
     let mut series: Vec<(Way, Series)> = Vec::new();
     for load in args.loads() {
         let ways = args.ways_of(load);
-        // Stores without the stream do not get the library either.
-        let able = stores.iter().filter(|store| store.has_stream() || !load.operation.is_transaction());
+        let able = stores.iter().filter(|store| store.has_library() || !load.operation.is_transaction());
         let contestants = contestants_of(able, &ways);
         let comparison = Comparison::of_load(&contestants, load, args.turns, args.turn).await?;
         let operation =
@@ -196,13 +194,14 @@ async fn start(args: &Args, directory: &Path) -> Result<Vec<Store>, Failed> {
     Ok(stores)
 }
 
-/// Each store with each of these ways, or only with calls if it has no stream.
+/// Each store with each of these ways, or only with calls if it has no library.
 fn contestants_of<'a>(stores: impl Iterator<Item = &'a Store>, ways: &BTreeSet<Way>) -> Vec<Contestant<'a>> {
     let mut contestants = Vec::new();
     for store in stores {
-        match store.has_stream() {
-            true => contestants.extend(ways.iter().map(|way| Contestant::new(store, *way))),
-            false => contestants.push(Contestant::new(store, Way::Calls)),
+        if store.has_library() {
+            contestants.extend(ways.iter().map(|way| Contestant::new(store, *way)));
+        } else {
+            contestants.push(Contestant::new(store, Way::Calls));
         }
     }
     contestants

@@ -6,7 +6,7 @@ use crate::Failed;
 use crate::measure::requests::Data;
 use crate::measure::turns::{Spread, Turns};
 use crate::stores::Store;
-use crate::stores::cluster::{Scrub, Setup, timed};
+use crate::stores::cluster::{Setup, timed};
 use crate::stores::limit::Limit;
 
 const FIRST_NODES: usize = 3;
@@ -54,8 +54,9 @@ pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
 }
 
 async fn start(nodes: usize, directory: &Path) -> Result<Store, Failed> {
-    let (arguments, scrub) = (vec!["--engine=fjall".to_owned()], Scrub::Never);
-    let setup = Setup { nodes: nodes.min(FIRST_NODES), arguments, scrub, ..Setup::default() };
+    let arguments = vec!["--engine=fjall".to_owned()];
+    let setup =
+        Setup { nodes: nodes.min(FIRST_NODES), arguments, compares_replicas: false, ..Setup::default() };
     let mut store = Store::start_quorate("Quorate", directory, &setup).await?;
     store.cluster_mut()?.join(nodes - setup.nodes).await?;
     Ok(store)

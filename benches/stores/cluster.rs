@@ -24,26 +24,6 @@ const STATUS_MAX: Duration = Duration::from_secs(10);
 
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_quorate");
 
-/// When the nodes compare the stored data of their replicas.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Scrub {
-    /// The default of a node: a round soon after its start, and then one each hour.
-    Hourly,
-    Never,
-    /// One round follows the other, at the default rate.
-    Always,
-}
-
-impl Scrub {
-    fn argument(self) -> Option<&'static str> {
-        match self {
-            Scrub::Hourly => None,
-            Scrub::Never => Some("--scrub-bytes-per-second=0"),
-            Scrub::Always => Some("--scrub-interval=100ms"),
-        }
-    }
-}
-
 /// How a cluster is started. The default is three nodes of this build.
 pub(crate) struct Setup {
     pub(crate) program: PathBuf,
@@ -54,17 +34,14 @@ pub(crate) struct Setup {
     pub(crate) has_tls: bool,
     /// The clients use the etcd API.
     pub(crate) has_etcd_api: bool,
-    /// The program is known to have the call `Kv.Requests`.
-    pub(crate) has_stream: bool,
-    /// Each node reads a file with faults ten times a second.
-    pub(crate) has_faults_files: bool,
-    pub(crate) scrub: Scrub,
+    /// The nodes compare the stored data of their replicas, as by default: soon after their start, and then each hour.
+    pub(crate) compares_replicas: bool,
     /// The label `region` of the initial nodes.
     pub(crate) region: Option<&'static str>,
     /// The nodes reach each other through this process, which can delay their messages.
     pub(crate) has_relay: bool,
-    /// The share of a core for each node, repeated for further nodes. It applies from the start, when a node looks for its limits.
-    pub(crate) processor_percents: Vec<u64>,
+    /// The share of a core for each node. It applies from the start, when a node looks for its limits.
+    pub(crate) processor_percent: Option<u64>,
 }
 
 impl Default for Setup {
@@ -75,12 +52,10 @@ impl Default for Setup {
             arguments: Vec::new(),
             has_tls: false,
             has_etcd_api: false,
-            has_stream: true,
-            has_faults_files: false,
-            scrub: Scrub::Hourly,
+            compares_replicas: true,
             region: None,
             has_relay: false,
-            processor_percents: Vec::new(),
+            processor_percent: None,
         }
     }
 }
@@ -91,13 +66,9 @@ pub(crate) struct Cluster {
     /// The certificate for clients; `None` without TLS.
     pub(super) tls: Option<ClientTls>,
     pub(super) has_etcd_api: bool,
-    pub(super) has_stream: bool,
     nodes: Nodes,
     program: PathBuf,
-    /// The arguments in which the nodes differ.
-    own_arguments: Vec<Vec<String>>,
-    scrub: Scrub,
-    processor_percents: Vec<u64>,
+    processor_percent: Option<u64>,
     // Declared after `processes`: the nodes must end before their control groups are removed.
     limits: Vec<Limit>,
 }
@@ -105,7 +76,12 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Starts nodes and waits until they are ready. Each initial node has its name as the label `node`.
     pub(crate) async fn start(directory: &Path, setup: &Setup) -> Result<Cluster, Failed> {
-        let (binary, arguments) = (setup.program.clone(), setup.arguments.clone());
+        let mut arguments = setup.arguments.clone();
+        if !setup.compares_replicas {
+            arguments.push("--scrub-bytes-per-second=0".to_owned());
+        }
+
+        let binary = setup.program.clone();
         let options = Options { binary, nodes: setup.nodes, dir: directory.to_owned(), arguments };
         let mut processes = if setup.has_relay {
             with_relay_thread(|| Processes::behind(Relay::new(1), options))?
@@ -113,10 +89,8 @@ impl Cluster {
             Processes::new(options)?
         };
         processes.use_default_cache();
-        if setup.has_faults_files {
-            processes.use_faults_files();
-        }
-        let (certs, mut own_arguments) = (directory.join("certs"), Vec::new());
+
+        let certs = directory.join("certs");
         for node in 0..setup.nodes {
             let name = format!("n{}", node + 1);
             let mut arguments = vec![format!(
@@ -129,23 +103,20 @@ impl Cluster {
             if setup.has_etcd_api {
                 arguments.push(format!("--listen-etcd={}", processes.etcd_address(node)));
             }
-            own_arguments.push(arguments);
+            processes.set_arguments(node, &arguments.iter().map(String::as_str).collect::<Vec<_>>());
         }
+
         let certificate = setup.has_tls.then(|| create_certificate(&certs, "client", "bench")).transpose()?;
         let tls = certificate.as_deref().map(ClientTls::new);
         let mut cluster = Cluster {
             processes,
             tls,
             has_etcd_api: setup.has_etcd_api,
-            has_stream: setup.has_stream,
             nodes: Nodes::new(),
             program: setup.program.clone(),
-            own_arguments,
-            scrub: setup.scrub,
-            processor_percents: setup.processor_percents.clone(),
+            processor_percent: setup.processor_percent,
             limits: Vec::new(),
         };
-        cluster.set_scrub(setup.scrub);
         (0..setup.nodes).try_for_each(|node| cluster.start_node(node))?;
         cluster.ready().await?;
         Ok(cluster)
@@ -155,7 +126,6 @@ impl Cluster {
     pub(crate) async fn join(&mut self, count: usize) -> Result<(), Failed> {
         for _ in 0..count {
             let node = self.processes.add(TOKEN)?;
-            self.set_arguments(node);
             self.start_node(node)?;
         }
         self.ready().await
@@ -168,28 +138,16 @@ impl Cluster {
         count: usize,
         data: Option<&Path>,
     ) -> Result<(), Failed> {
-        self.own_arguments.resize(self.processes.count(), Vec::new());
         for _ in 0..count {
             let node = with_relay_thread(|| self.processes.add(TOKEN))?;
             if let Some(data) = data {
                 std::fs::remove_dir(self.processes.data(node))?;
                 std::os::unix::fs::symlink(tempfile::tempdir_in(data)?.keep(), self.processes.data(node))?;
             }
-            self.own_arguments.push(vec![format!("--labels=region={region}")]);
-            self.set_arguments(node);
+            self.processes.set_arguments(node, &[&format!("--labels=region={region}")]);
             self.start_node(node)?;
         }
         self.ready().await
-    }
-
-    pub(crate) fn scrub(&self) -> Scrub {
-        self.scrub
-    }
-
-    /// Takes effect at the next start of each node.
-    pub(crate) fn set_scrub(&mut self, scrub: Scrub) {
-        self.scrub = scrub;
-        (0..self.processes.count()).for_each(|node| self.set_arguments(node));
     }
 
     /// The processes of the running nodes.
@@ -235,20 +193,10 @@ impl Cluster {
 
     fn start_node(&mut self, node: usize) -> Result<(), Failed> {
         self.processes.start(node)?;
-        let percent = self.processor_percents.iter().copied().cycle().nth(node);
-        if let (Some(percent), Some(pid)) = (percent, self.processes.pid(node)) {
+        if let (Some(percent), Some(pid)) = (self.processor_percent, self.processes.pid(node)) {
             self.limits.push(Limit::new(pid, percent)?);
         }
         Ok(())
-    }
-
-    fn set_arguments(&mut self, node: usize) {
-        let mut arguments: Vec<&str> =
-            self.own_arguments.get(node).into_iter().flatten().map(String::as_str).collect();
-        if let Some(argument) = self.scrub.argument() {
-            arguments.push(argument);
-        }
-        self.processes.set_arguments(node, &arguments);
     }
 
     /// Waits until all nodes are ready.

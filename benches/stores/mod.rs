@@ -71,9 +71,9 @@ impl Store {
         }
     }
 
-    /// Whether its clients can use other ways than calls.
-    pub(crate) fn has_stream(&self) -> bool {
-        self.cluster().is_ok_and(|cluster| cluster.has_stream && !cluster.has_etcd_api)
+    /// Whether its clients can use the library.
+    pub(crate) fn has_library(&self) -> bool {
+        self.api() == Api::Quorate
     }
 
     pub(crate) fn is_etcd(&self) -> bool {
@@ -187,9 +187,9 @@ pub(crate) struct Contestant<'a> {
 }
 
 impl<'a> Contestant<'a> {
-    /// A store without the stream gets calls.
+    /// A store without the library gets calls.
     pub(crate) fn new(store: &'a Store, way: Way) -> Contestant<'a> {
-        Contestant { store, way: if store.has_stream() { way } else { Way::Calls } }
+        Contestant { store, way: if store.has_library() { way } else { Way::Calls } }
     }
 
     pub(crate) fn name(self) -> String {

@@ -14,9 +14,8 @@ use crate::measure::fill::Filling;
 use crate::measure::requests::Data;
 use crate::measure::speed::Comparison;
 use crate::measure::turns::Turns;
-use crate::parts::large::replicas;
 use crate::parts::large::report::{begin_figures, begin_speeds, print, print_memory};
-use crate::stores::cluster::{PROGRAM, Scrub, Setup};
+use crate::stores::cluster::{PROGRAM, Setup};
 use crate::stores::usage::disk_bytes;
 use crate::stores::{Contestant, Routes, Store};
 
@@ -30,8 +29,6 @@ enum Part {
     Writes,
     /// Puts of 8 clients, before and during a compaction
     Compaction,
-    /// A new replica on another node
-    Replica,
 }
 
 #[derive(clap::Args)]
@@ -49,7 +46,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "PATH")]
     build: Option<PathBuf>,
     /// What to measure after the keys are stored
-    #[arg(long, value_enum, value_delimiter = ',', num_args = 0.., default_value = "lists,writes,compaction,replica")]
+    #[arg(long, value_enum, value_delimiter = ',', num_args = 0.., default_value = "lists,writes,compaction")]
     parts: Vec<Part>,
     /// For compaction: the number of revisions that it removes
     #[arg(long, default_value_t = 500_000)]
@@ -72,19 +69,16 @@ pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
         program: args.build.clone().unwrap_or_else(|| PROGRAM.into()),
         arguments: vec!["--engine=fjall".to_owned()],
         has_etcd_api: true,
-        scrub: Scrub::Never,
+        compares_replicas: false,
         ..Setup::default()
     };
-    let mut quorate = Store::start_quorate("Quorate", directory, &setup).await?;
+    let quorate = Store::start_quorate("Quorate", directory, &setup).await?;
     let etcd = Store::maybe_start_etcd(args.etcd.as_deref(), directory, NODES).await?;
     let stores = [&quorate].into_iter().chain(&etcd);
     compare(&stores.map(|store| Contestant::new(store, Way::Calls)).collect::<Vec<_>>(), args).await?;
     etcd.map_or(Ok(()), Store::remove)?;
     if args.parts.contains(&Part::Compaction) {
         writes::during_compaction(&quorate, args).await?;
-    }
-    if args.parts.contains(&Part::Replica) {
-        replicas::measure(&mut quorate, false).await?;
     }
     Ok(())
 }

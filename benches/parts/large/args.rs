@@ -12,27 +12,20 @@ use crate::measure::load::{self, Done};
 use crate::measure::requests::{Data, Load, Operation, Target};
 use crate::measure::speed::WARM_UP_DIVISOR;
 use crate::measure::turns::Turns;
-use crate::stores::cluster::{PROGRAM, Scrub, Setup};
+use crate::stores::cluster::{PROGRAM, Setup};
 use crate::stores::{Routes, Store};
 
 const CLIENTS: usize = 64;
-
-/// The requests that take turns, with their names.
-pub(super) const OPERATIONS: [(&str, Operation); 2] = [("gets", Operation::Get), ("puts", Operation::Put)];
 
 /// Each turn has other keys. Otherwise it would find those of the turn before in the cache of the same cluster.
 static NEXT_SEED: AtomicU64 = AtomicU64::new(0);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Part {
-    /// Gets and puts of random keys: with the stream to the leaders, and with calls to all nodes
-    Requests,
-    /// The same puts after a minute of puts, in turns of 10 s
-    WarmPuts,
-    /// Gets and puts while each read of a file takes 1 ms more
-    SlowReads,
-    /// Puts while the stored data of the replicas is compared; it is not compared in other parts
-    Comparison,
+    /// Gets of random keys: with the library, and with calls to all nodes
+    Gets,
+    /// Such puts, after each store had them for the time of 15 turns
+    Puts,
     /// The start after all nodes were killed under load
     Restart,
     /// A new replica of the largest shard on another node
@@ -45,8 +38,6 @@ pub(super) enum Part {
     Space,
     /// A backup, and its restore into a new cluster
     Restore,
-    /// The import of a file into a new cluster
-    Import,
 }
 
 #[derive(clap::Args)]
@@ -56,7 +47,7 @@ First, 16 clients fill the stores in turns, while another one reads a key every 
 failure, or no answer within 10 seconds, makes the run fail. After a failure, the other parts are still measured.")]
 pub(crate) struct Args {
     /// Number of keys
-    #[arg(long, default_value_t = 5_000_000, value_parser = clap::value_parser!(u64).range(1_000..))]
+    #[arg(long, default_value_t = 3_000_000, value_parser = clap::value_parser!(u64).range(1_000..))]
     pub(super) keys: u64,
     /// Size of each value in bytes
     #[arg(long, default_value_t = 256)]
@@ -79,17 +70,14 @@ pub(crate) struct Args {
         value_enum,
         value_delimiter = ',',
         num_args = 0..,
-        default_value = "requests,warm-puts,slow-reads,comparison,restart,replica,removal,deletion,restore,import"
+        default_value = "gets,puts,restart,replica,deletion,restore"
     )]
     parts: Vec<Part>,
     /// Measured time of one turn of puts or gets
-    #[arg(long, default_value = "3s", value_parser = humantime::parse_duration)]
-    turn: Duration,
+    #[arg(long, default_value = "4s", value_parser = humantime::parse_duration)]
+    pub(super) turn: Duration,
     #[command(flatten)]
     pub(super) turns: Turns,
-    /// For import: the number of keys in the file
-    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
-    pub(super) import_keys: u64,
     /// For space: the time after which deleted keys are gone
     #[arg(long, default_value = "20m", value_parser = humantime::parse_duration)]
     pub(super) history: Duration,
@@ -110,19 +98,13 @@ impl Args {
             program: self.build.clone().unwrap_or_else(|| PROGRAM.into()),
             nodes: self.nodes.into(),
             arguments: vec![format!("--engine={engine}")],
-            has_faults_files: self.has(Part::SlowReads),
-            scrub: Scrub::Never,
+            compares_replicas: false,
             ..Setup::default()
         };
         Store::start_quorate(engine, directory, &setup).await
     }
 
-    /// Sends the requests of one turn.
-    pub(super) async fn send(&self, operation: Operation, routes: &Routes) -> Result<Done, Failed> {
-        self.send_for(self.turn, operation, routes).await
-    }
-
-    /// The stream goes to the leaders, as with Quorate's libraries. Calls go to all nodes, as with the library of etcd.
+    /// Calls go to all nodes, as with the library of etcd.
     pub(super) async fn send_for(
         &self,
         time: Duration,

@@ -1,17 +1,14 @@
 //! Nodes with much data: both engines and etcd.
 //!
-//! The stores take turns while they are filled and while they answer requests. With slow reads and with the comparison of
-//! replicas, one store takes turns with itself. The other figures are of events that change a store, such as a deletion. Each
-//! is measured once, while the other stores are idle, and has no ratio.
+//! The stores take turns while they are filled and while they answer requests. The other figures are of events that change a
+//! store, such as a deletion. Each is measured once, while the other stores are idle, and has no ratio.
 //!
 //! Ten million keys need about 30 GB below `TMPDIR`, and 20 GiB of memory for etcd.
 
 mod args;
 pub(super) mod report;
 mod speeds;
-mod slow_reads;
-mod comparison;
-pub(super) mod replicas;
+mod replicas;
 mod deletion;
 mod copies;
 
@@ -36,11 +33,11 @@ pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
     stores.extend(Store::maybe_start_etcd(args.etcd.as_deref(), directory, args.nodes.into()).await?);
     failures.note("load", speeds::fill(&stores, args).await?.check());
     failures.note("rest after the load", speeds::rest(&stores, args).await);
-    if args.has(Part::Requests) {
-        failures.note("requests", speeds::requests(&stores, args).await);
+    if args.has(Part::Gets) {
+        failures.note("gets", speeds::gets(&stores, args).await);
     }
-    if args.has(Part::WarmPuts) {
-        failures.note("warm puts", speeds::warm_puts(&stores, args).await);
+    if args.has(Part::Puts) {
+        failures.note("puts", speeds::puts(&stores, args).await);
     }
     // The last one first: etcd needs most of the memory.
     while let Some(mut store) = stores.pop() {
@@ -64,12 +61,6 @@ async fn measure_quorate(
     let backup = files.path().join("backup").display().to_string();
     let mut note =
         |part: &str, result: Result<(), Failed>| failures.note(&format!("{part} with {engine}"), result);
-    if args.has(Part::SlowReads) {
-        note("slow reads", slow_reads::measure(&store, args).await);
-    }
-    if args.has(Part::Comparison) {
-        note("comparison", comparison::measure(&mut store, args).await);
-    }
     if args.has(Part::Restart) {
         note("restart", restart(&mut store, args).await);
     }
@@ -84,9 +75,6 @@ async fn measure_quorate(
         note("space", deletion::returned_space(&mut store, args).await);
     }
     store.remove()?;
-    if args.has(Part::Import) {
-        note("import", copies::import(&engine, args, files.path()).await);
-    }
     if has_backup {
         note("restore", copies::restore(&engine, &backup, args, directory).await);
     }

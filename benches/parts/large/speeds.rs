@@ -1,11 +1,9 @@
 //! The parts in which all stores take turns: the load, and gets and puts.
 
-use std::time::Duration;
-
 use futures::future::try_join_all;
 use quorate::commands::measure::load::Sequence;
 
-use super::args::{Args, OPERATIONS};
+use super::args::Args;
 use super::report::{begin_figures, begin_speeds, print, print_disk, print_memory};
 use crate::Failed;
 use crate::client::Way;
@@ -16,8 +14,7 @@ use crate::measure::requests::Operation;
 use crate::measure::speed::{Comparison, OpenTurn, Turn};
 use crate::stores::{Contestant, Routes, Store};
 
-const WARM_UP: Duration = Duration::from_secs(60);
-const WARM_TURN: Duration = Duration::from_secs(10);
+const WARM_UP_TURNS: u32 = 15;
 
 /// A store that is being filled.
 struct Loading<'a> {
@@ -54,40 +51,33 @@ pub(super) async fn rest(stores: &[Store], args: &Args) -> Result<(), Failed> {
     Ok(())
 }
 
-pub(super) async fn requests(stores: &[Store], args: &Args) -> Result<(), Failed> {
-    let contestants = with_all_ways(stores);
-    begin_speeds();
-    let mut comparisons = Vec::new();
-    for (name, operation) in OPERATIONS {
-        let work = async |routes: &Routes, _: u64| args.send(operation, routes).await;
-        let comparison = Comparison::of(&contestants, args.turns, work).await?;
-        comparison.print(name);
-        comparisons.push(comparison);
-    }
-    begin_figures();
-    stores.iter().try_for_each(|store| print_memory(store, "after the requests"))?;
-    comparisons.iter().try_for_each(Comparison::check)
+pub(super) async fn gets(stores: &[Store], args: &Args) -> Result<(), Failed> {
+    compare(stores, Operation::Get, "gets", args).await
 }
 
 /// Puts with filled caches, and with the work that earlier puts have left.
-pub(super) async fn warm_puts(stores: &[Store], args: &Args) -> Result<(), Failed> {
+pub(super) async fn puts(stores: &[Store], args: &Args) -> Result<(), Failed> {
     for store in stores {
-        args.send_for(WARM_UP, Operation::Put, &store.routes().await?).await?;
+        args.send_for(WARM_UP_TURNS * args.turn, Operation::Put, &store.routes().await?).await?;
     }
+    compare(stores, Operation::Put, "puts", args).await
+}
 
-    let work = async |routes: &Routes, _: u64| args.send_for(WARM_TURN, Operation::Put, routes).await;
+async fn compare(stores: &[Store], operation: Operation, name: &str, args: &Args) -> Result<(), Failed> {
+    let work = async |routes: &Routes, _: u64| args.send_for(args.turn, operation, routes).await;
     let comparison = Comparison::of(&with_all_ways(stores), args.turns, work).await?;
     begin_speeds();
-    comparison.print("warm puts");
+    comparison.print(name);
+
     begin_figures();
-    stores.iter().try_for_each(|store| print_memory(store, "after the warm puts"))?;
+    stores.iter().try_for_each(|store| print_memory(store, &format!("after the {name}")))?;
     comparison.check()
 }
 
 fn with_all_ways(stores: &[Store]) -> Vec<Contestant<'_>> {
     let mut contestants = Vec::new();
     for store in stores {
-        contestants.extend(store.has_stream().then(|| Contestant::new(store, Way::Stream)));
+        contestants.extend(store.has_library().then(|| Contestant::new(store, Way::Library)));
         contestants.push(Contestant::new(store, Way::Calls));
     }
     contestants

@@ -3,7 +3,6 @@
 //! Each cluster begins with three overloaded nodes. Then further nodes join, and the clients grow in proportion. Placement has
 //! its default settings. At the end, the clusters are compared in turns.
 
-mod by_hand;
 mod timeline;
 
 use std::path::{Path, PathBuf};
@@ -38,12 +37,6 @@ pub(crate) struct Args {
     /// The share of a core for each node, in percent. With the default, nine nodes and the clients fit on two cores
     #[arg(long, default_value_t = 15)]
     percent: u64,
-    /// Also measure the last number of nodes with these shares in turn, such as 8,15,30
-    #[arg(long, value_delimiter = ',', value_name = "PERCENTS")]
-    unequal: Vec<u64>,
-    /// Also measure the last number of nodes with these numbers of equal shards, placed by hand
-    #[arg(long, value_delimiter = ',', value_name = "SHARDS", value_parser = clap::value_parser!(u64).range(1..))]
-    by_hand: Vec<u64>,
     /// Number of clients for every three nodes. Those of Quorate use the library
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..=1_000))]
     clients: u16,
@@ -90,28 +83,11 @@ pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
 }
 
 async fn prepare_clusters(args: &Args, operation: Operation, directory: &Path) -> Result<Vec<Store>, Failed> {
-    let start = async |name: String, percents: &[u64]| {
-        let setup = Setup { nodes: FIRST_NODES, processor_percents: percents.to_vec(), ..Setup::default() };
-        Store::start_quorate(&name, directory, &setup).await
-    };
-
+    let setup = Setup { nodes: FIRST_NODES, processor_percent: Some(args.percent), ..Setup::default() };
     let mut stores = Vec::new();
     for nodes in &args.nodes {
-        let store = start(format!("{nodes} nodes"), &[args.percent]).await?;
+        let store = Store::start_quorate(&format!("{nodes} nodes"), directory, &setup).await?;
         stores.push(grow(store, *nodes as usize, operation, args).await?);
-    }
-
-    let nodes = args.nodes.last().map_or(FIRST_NODES, |nodes| *nodes as usize);
-    if !args.unequal.is_empty() {
-        let store = start(format!("{nodes} unequal nodes"), &args.unequal).await?;
-        stores.push(grow(store, nodes, operation, args).await?);
-    }
-    for shards in &args.by_hand {
-        let mut store = start(format!("{nodes} nodes, {shards} shards by hand"), &[args.percent]).await?;
-        store.cluster_mut()?.join(nodes - FIRST_NODES).await?;
-        by_hand::place(store.cluster()?, *shards).await?;
-        Data::SMALL.fill(&store.routes().await?, 0..Data::SMALL.keys).await?;
-        stores.push(store);
     }
     Ok(stores)
 }
@@ -145,8 +121,10 @@ async fn compare(stores: &[Store], operation: Operation, args: &Args) -> Result<
         comparison.print(&format!("{operation:?} | in proportion"));
     }
 
-    let comparison = take_turns(&contestants, |_| args.load(operation, FIRST_NODES), args).await?;
-    comparison.print(&format!("{operation:?} | {}", args.clients));
+    if operation == Operation::Put {
+        let comparison = take_turns(&contestants, |_| args.load(operation, FIRST_NODES), args).await?;
+        comparison.print(&format!("{operation:?} | {}", args.clients));
+    }
     Ok(())
 }
 
