@@ -1,4 +1,4 @@
-//! The benchmarks. `cargo bench -- --help` lists them.
+//! The benchmarks. `cargo bench -- --help` lists them, and `benches/all` runs those of `docs/performance.md`.
 //!
 //! All nodes and clients run on this machine, so only ratios mean something for other machines. [`measure::turns`] has the
 //! method of all comparisons, and [`measure::load`] the loop of all clients. The data of the nodes is below `TMPDIR`.
@@ -12,8 +12,8 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use parts::{
-    backup, full_etcd, idle, large, neighbors, nodes, read_replicas, requests, restore, shop, sustained,
-    terabyte, watches, wide,
+    backup, catch_up, failover, full_etcd, idle, large, neighbors, nodes, read_replicas, requests, restore,
+    shop, sustained, terabyte, watches, wide,
 };
 
 type Failed = Box<dyn std::error::Error + Send + Sync>;
@@ -37,6 +37,10 @@ enum Part {
     Sustained(sustained::Args),
     /// Compare the delay and the cost of many watches with etcd
     Watches(watches::Args),
+    /// Compare the speed of a watch that begins in the past with etcd
+    CatchUp(catch_up::Args),
+    /// Compare the time without writes after the loss of the leader with etcd
+    Failover(failover::Args),
     /// Compare both engines and etcd with millions of keys
     Large(large::Args),
     /// Measure fjall in a model of a terabyte, at a thousandth of its size
@@ -81,6 +85,8 @@ async fn run(part: Part) -> Result<(), Failed> {
         Part::Requests(args) => requests::run(&args, directory).await?,
         Part::Sustained(args) => sustained::run(&args, directory).await?,
         Part::Watches(args) => watches::run(&args, directory).await?,
+        Part::CatchUp(args) => catch_up::run(&args, directory).await?,
+        Part::Failover(args) => failover::run(&args, directory).await?,
         Part::Large(args) => large::run(&args, directory).await?,
         Part::Terabyte(args) => terabyte::run(&args, directory)?,
         Part::FullEtcd(args) => full_etcd::run(&args, directory).await?,

@@ -13,6 +13,7 @@ use crate::measure::load::{self, Done};
 use crate::measure::requests::{Data, Load, Operation, Target};
 use crate::measure::turns::{Spread, Turns};
 use crate::stores::cluster::{Setup, timed};
+use crate::stores::etcd::etcdctl;
 use crate::stores::{Routes, Store};
 
 #[derive(clap::Args)]
@@ -107,8 +108,7 @@ fn backup_command(store: &Store, routes: &Routes, to: &Path, args: &Args) -> Res
     let mut command = match args.etcd.as_ref().filter(|_| store.is_etcd()) {
         None => store.cluster()?.command(&["backup", "create", "--rate", &args.rate]),
         Some(program) => {
-            // The given path can be a link.
-            let mut command = Command::new(program.canonicalize()?.with_file_name("etcdctl"));
+            let mut command = etcdctl(program)?;
             command.args(["snapshot", "save", "--endpoints", &routes.addresses[routes.leader_of(b"")]]);
             command
         }

@@ -3,6 +3,8 @@
 pub(crate) mod requests;
 pub(crate) mod sustained;
 pub(crate) mod watches;
+pub(crate) mod catch_up;
+pub(crate) mod failover;
 pub(crate) mod large;
 pub(crate) mod terabyte;
 pub(crate) mod full_etcd;

@@ -4,7 +4,7 @@ pub(crate) mod usage;
 pub(crate) mod limit;
 pub(crate) mod cluster;
 pub(crate) mod shards;
-mod etcd;
+pub(crate) mod etcd;
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -15,12 +15,12 @@ use quorate::types::Key;
 use quorate::wire::tls::directory::ClientTls;
 use tokio::time::{Instant, sleep};
 
-use self::cluster::{CHANGE_MAX, Cluster, Setup};
+use self::cluster::{Cluster, Setup};
 use self::etcd::Etcd;
 use self::usage::{cpu_seconds, memory_bytes};
 use crate::Failed;
 use crate::client::etcd::leader_among;
-use crate::client::{Api, Client, Way};
+use crate::client::{Api, Way};
 
 /// A node that uses less than this share of a core does no background work.
 const IDLE_SHARE: f64 = 0.06;
@@ -29,7 +29,6 @@ const IDLE_AFTER_TURN: Duration = Duration::from_millis(200);
 const IDLE_AT_REST: Duration = Duration::from_secs(2);
 /// Time limit for background work. Afterwards the benchmark warns and continues.
 const BACKGROUND_MAX: Duration = Duration::from_secs(600);
-const POLL: Duration = Duration::from_millis(100);
 
 /// A running store with nodes on this machine. Dropping it ends them.
 pub(crate) struct Store {
@@ -59,9 +58,19 @@ impl Store {
         nodes: usize,
     ) -> Result<Option<Store>, Failed> {
         let Some(program) = program else { return Ok(None) };
+        Store::start_etcd(program, parent, nodes, None).await.map(Some)
+    }
+
+    /// Starts etcd in a new directory below `parent`, with the data of `snapshot`.
+    pub(crate) async fn start_etcd(
+        program: &Path,
+        parent: &Path,
+        nodes: usize,
+        snapshot: Option<&Path>,
+    ) -> Result<Store, Failed> {
         let directory = tempfile::tempdir_in(parent)?.keep();
-        let nodes = Nodes::Etcd(Etcd::start(program, &directory, nodes).await?);
-        Ok(Some(Store { name: "etcd".to_owned(), directory, nodes }))
+        let nodes = Nodes::Etcd(Etcd::start(program, &directory, nodes, snapshot).await?);
+        Ok(Store { name: "etcd".to_owned(), directory, nodes })
     }
 
     pub(crate) fn api(&self) -> Api {
@@ -92,6 +101,14 @@ impl Store {
         match &mut self.nodes {
             Nodes::Quorate(cluster) => Ok(cluster),
             Nodes::Etcd(_) => Err(format!("{} is not Quorate", self.name).into()),
+        }
+    }
+
+    /// The nodes, if the store is etcd.
+    pub(crate) fn etcd_mut(&mut self) -> Option<&mut Etcd> {
+        match &mut self.nodes {
+            Nodes::Quorate(_) => None,
+            Nodes::Etcd(etcd) => Some(etcd),
         }
     }
 
@@ -157,19 +174,37 @@ impl Store {
             Nodes::Quorate(cluster) => return cluster.restart().await,
             Nodes::Etcd(etcd) => etcd,
         };
-        etcd.kill_and_start()?;
+        let nodes = 0..etcd.addresses().len();
+        nodes.clone().try_for_each(|node| etcd.kill(node))?;
+
         let began = Instant::now();
-        for address in etcd.addresses() {
-            let read =
-                async || Client::open(Api::Etcd, &address, None).await?.get(stored.clone(), false).await;
-            while let Err(error) = read().await {
-                if began.elapsed() > CHANGE_MAX {
-                    return Err(error);
-                }
-                sleep(POLL).await;
-            }
+        nodes.clone().try_for_each(|node| etcd.start_node(node))?;
+        for node in nodes {
+            etcd.wait_for_key(node, stored).await?;
         }
         Ok(began.elapsed())
+    }
+
+    /// Kills one node, as `kill -9` does.
+    pub(crate) fn kill(&mut self, node: usize) -> Result<(), Failed> {
+        match &mut self.nodes {
+            Nodes::Quorate(cluster) => Ok(cluster.processes.kill(node)?),
+            Nodes::Etcd(etcd) => etcd.kill(node),
+        }
+    }
+
+    /// Starts a killed node, and waits until it can read `stored`.
+    pub(crate) async fn start_node(&mut self, node: usize, stored: &Key) -> Result<(), Failed> {
+        match &mut self.nodes {
+            Nodes::Quorate(cluster) => {
+                cluster.processes.start(node)?;
+                cluster.ready().await
+            }
+            Nodes::Etcd(etcd) => {
+                etcd.start_node(node)?;
+                etcd.wait_for_key(node, stored).await
+            }
+        }
     }
 
     /// Ends the nodes and deletes their data.

@@ -28,7 +28,7 @@ pub(super) enum Part {
     Puts,
     /// The start after all nodes were killed under load
     Restart,
-    /// A new replica of the largest shard on another node
+    /// A new replica of the largest shard on another node, or a new member of etcd
     Replica,
     /// That new replica, and then its removal, until the node has ended its compactions
     Removal,

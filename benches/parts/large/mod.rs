@@ -40,43 +40,43 @@ pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
         failures.note("puts", speeds::puts(&stores, args).await);
     }
     // The last one first: etcd needs most of the memory.
-    while let Some(mut store) = stores.pop() {
-        if !store.is_etcd() {
-            Box::pin(measure_quorate(store, args, directory, &mut failures)).await?;
-        } else if args.has(Part::Restart) {
-            failures.note("restart of etcd", restart(&mut store, args).await);
-        }
+    while let Some(store) = stores.pop() {
+        Box::pin(measure_events(store, args, directory, &mut failures)).await?;
     }
     failures.into_result()
 }
 
 /// The parts that change the cluster come after those that need it unchanged.
-async fn measure_quorate(
+async fn measure_events(
     mut store: Store,
     args: &Args,
     directory: &Path,
     failures: &mut Failures,
 ) -> Result<(), Failed> {
-    let (engine, files) = (store.name.clone(), tempfile::tempdir_in(directory)?);
-    let backup = files.path().join("backup").display().to_string();
+    let name = store.name.clone();
+    let is_etcd = store.is_etcd();
+    let files = tempfile::tempdir_in(directory)?;
+    let backup = files.path().join("backup");
     let mut note =
-        |part: &str, result: Result<(), Failed>| failures.note(&format!("{part} with {engine}"), result);
+        |part: &str, result: Result<(), Failed>| failures.note(&format!("{part} with {name}"), result);
+
     if args.has(Part::Restart) {
         note("restart", restart(&mut store, args).await);
     }
-    let has_backup = args.has(Part::Restore) && note("backup", copies::back_up(&store, &backup).await);
+    let has_backup = args.has(Part::Restore) && note("backup", copies::back_up(&mut store, &backup).await);
     if args.has(Part::Replica) || args.has(Part::Removal) {
-        note("replica", replicas::measure(&mut store, args.has(Part::Removal)).await);
+        note("replica", replicas::measure(&mut store, args).await);
     }
-    if args.has(Part::Deletion) {
+    if args.has(Part::Deletion) && !is_etcd {
         note("deletion", deletion::measure(&store, args).await);
     }
-    if args.has(Part::Space) {
+    if args.has(Part::Space) && !is_etcd {
         note("space", deletion::returned_space(&mut store, args).await);
     }
+
     store.remove()?;
     if has_backup {
-        note("restore", copies::restore(&engine, &backup, args, directory).await);
+        note("restore", copies::restore(&name, &backup, args, directory).await);
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! A new replica of the largest shard on a new node, and its removal.
+//! A new replica of the largest shard on a new node, and its removal. etcd gets a new member.
 
 use std::time::Duration;
 
@@ -7,10 +7,13 @@ use quorate::types::shard::Size;
 use quorate::types::{ReplicaId, ShardId};
 use tokio::time::{Instant, sleep};
 
+use super::args::{Args, Part};
 use super::report::print;
 use crate::Failed;
+use crate::measure::requests::Data;
 use crate::stores::Store;
 use crate::stores::cluster::{CHANGE_MAX, Cluster};
+use crate::stores::etcd::MEMBER_DELAY;
 use crate::stores::usage::cpu_seconds;
 
 /// Time limit for the removal of the keys.
@@ -30,13 +33,22 @@ struct NewReplica {
 }
 
 /// Placement stays paused, so that the new node gets nothing else.
-pub(crate) async fn measure(store: &mut Store, with_removal: bool) -> Result<(), Failed> {
+pub(super) async fn measure(store: &mut Store, args: &Args) -> Result<(), Failed> {
     store.wait_at_rest().await?;
+    if let Some(etcd) = store.etcd_mut() {
+        sleep(MEMBER_DELAY).await;
+        let began = Instant::now();
+        let node = etcd.add_learner().await?;
+        etcd.wait_for_key(node, &Data::key(args.keys - 1)).await?;
+        print_speed(store, args.keys, began.elapsed());
+        return Ok(());
+    }
+
     store.cluster()?.set_paused(true).await?;
     store.cluster_mut()?.join(1).await?;
     let node = store.cluster()?.processes.count() - 1;
     let replica = add(store, node).await?;
-    if !with_removal {
+    if !args.has(Part::Removal) {
         return Ok(());
     }
     let removed = remove(store, node, &replica).await;
@@ -55,10 +67,14 @@ async fn add(store: &Store, node: usize) -> Result<NewReplica, Failed> {
     let node = cluster.ready_status(node).await?.member.id;
     let began = Instant::now();
     let descriptor = Admin::new(cluster.sender()).add_replica(shard, node, Some(CHANGE_MAX)).await?;
-    let speed = size.bytes as f64 / 1e6 / began.elapsed().as_secs_f64();
-    print(store, "a new replica", format!("{speed:.0} MB/s, {} MiB", size.bytes >> 20));
+    print_speed(store, size.keys, began.elapsed());
     let id = descriptor.replica_on(node).ok_or("the shard does not have the new replica")?.id;
     Ok(NewReplica { shard, id, size })
+}
+
+fn print_speed(store: &Store, keys: u64, time: Duration) {
+    let speed = keys as f64 / time.as_secs_f64();
+    print(store, "a new replica", format!("{speed:.0} keys per second, for {keys} keys"));
 }
 
 /// A node does not report when the keys are gone. But it has no other work, so its processor time shows the end.
