@@ -13,13 +13,15 @@ use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 use crate::error::Error;
-use crate::wire::proto::v1;
+use crate::wire::proto::{etcd, v1};
 use crate::wire::status::to_status;
 
 /// Maximum number of fields in a message, counting each repetition. The largest messages have a few thousand.
 const FIELDS_MAX: usize = 64 * 1024;
-/// The same for the answers with a field for each shard. Only a node can send them.
+/// The same for the answers with a field for each shard, event or lease. Only a server can send them.
 const LISTED_FIELDS_MAX: usize = 1024 * 1024;
+/// Part of the message of a refusal.
+pub(super) const TOO_MANY_FIELDS: &str = "fields exceed the limit";
 
 /// The codec of all gRPC calls. `proto/generate` puts it into the generated code.
 #[derive(Debug, Clone)]
@@ -83,10 +85,15 @@ impl<U: Message + Default + 'static> Decoder for BoundedDecoder<U> {
 pub fn decode<U: Message + Default + 'static>(bytes: Bytes) -> Result<U, Status> {
     let wrong = |error: DecodeError| Status::internal(error.to_string());
     let fields = count_fields(&bytes).map_err(wrong)?;
-    let lists = [TypeId::of::<v1::OverviewResponse>(), TypeId::of::<v1::WatchRoutesResponse>()];
+    let lists = [
+        TypeId::of::<v1::OverviewResponse>(),
+        TypeId::of::<v1::WatchRoutesResponse>(),
+        TypeId::of::<etcd::WatchResponse>(),
+        TypeId::of::<etcd::LeaseLeasesResponse>(),
+    ];
     let fields_max = if lists.contains(&TypeId::of::<U>()) { LISTED_FIELDS_MAX } else { FIELDS_MAX };
     if fields > fields_max {
-        let error = Error::invalid("request", format!("{fields} fields exceed the limit of {fields_max}"));
+        let error = Error::invalid("request", format!("{fields} {TOO_MANY_FIELDS} of {fields_max}"));
         return Err(to_status(&error, None));
     }
     U::decode(bytes).map_err(wrong)

@@ -10,6 +10,7 @@ use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 
+use crate::wire::codec::TOO_MANY_FIELDS;
 use crate::wire::connector::{CONNECTION_WINDOW_BYTES, MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES, sentence};
 use crate::wire::proto::etcd::kv_client::KvClient;
 use crate::wire::proto::etcd::lease_client::LeaseClient;
@@ -42,7 +43,7 @@ pub enum SourceError {
     Refused(String),
     #[error("the revision has been compacted")]
     Compacted,
-    #[error("the response is longer than {MESSAGE_BYTES_MAX} bytes")]
+    #[error("the response is longer than {MESSAGE_BYTES_MAX} bytes, or has too many entries")]
     TooLong,
 }
 
@@ -53,6 +54,7 @@ impl From<Status> for SourceError {
             _ if message == EtcdRefusal::Compacted.to_string() => SourceError::Compacted,
             // tonic makes this status itself. Those of etcd with this code name the server.
             (Code::OutOfRange, _) if !message.starts_with("etcdserver") => SourceError::TooLong,
+            (Code::InvalidArgument, _) if message.contains(TOO_MANY_FIELDS) => SourceError::TooLong,
             (_, Some(cause)) => SourceError::Unavailable(sentence(cause)),
             (Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled, None) => {
                 SourceError::Unavailable(message)
@@ -164,7 +166,28 @@ fn endpoint(url: &str, has_tls: bool) -> Result<Endpoint, String> {
 
 #[cfg(test)]
 mod tests {
+    use prost::Message as _;
+
+    use crate::wire::codec::decode;
+    use crate::wire::proto::etcd::{LeaseLeasesResponse, LeaseStatus};
+
     use super::*;
+
+    #[test]
+    fn one_response_can_have_100_000_events_or_leases() {
+        let events = WatchResponse { events: vec![Event::default(); 100_000], ..Default::default() };
+        assert!(decode::<WatchResponse>(events.encode_to_vec().into()).unwrap() == events);
+
+        let leases = LeaseLeasesResponse { header: None, leases: vec![LeaseStatus::default(); 100_000] };
+        assert!(decode::<LeaseLeasesResponse>(leases.encode_to_vec().into()).unwrap() == leases);
+    }
+
+    #[test]
+    fn a_response_with_millions_of_events_is_too_long() {
+        let one = WatchResponse { events: vec![Event::default()], ..Default::default() }.encode_to_vec();
+        let refused = decode::<WatchResponse>(one.repeat(2_000_000).into()).unwrap_err();
+        assert_eq!(SourceError::from(refused), SourceError::TooLong);
+    }
 
     #[test]
     fn the_scheme_must_fit_the_certificates() {
