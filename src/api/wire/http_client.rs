@@ -303,7 +303,7 @@ mod tests {
     #[test]
     fn a_proxy_is_used_except_for_the_own_machine_and_named_hosts() {
         let configured = |proxy: &str| {
-            Matcher::builder().https(proxy.to_owned()).no("corp.example,10.0.0.0/8".to_owned()).build()
+            Matcher::builder().https(proxy.to_owned()).no("corp.example,10.0.0.0/8".to_owned()).build_lossy()
         };
         let check = |server: &str, expected: Option<&str>| {
             let proxy = proxy_of(&server.parse().unwrap(), &configured("proxy:3128"), &|_| None).unwrap();
@@ -315,7 +315,7 @@ mod tests {
             check(&format!("https://{own}"), None);
         }
         let variable = |name: &str| (name == "all_proxy").then(|| "socks5://proxy".to_owned());
-        let all = Matcher::builder().all("socks5://proxy".to_owned()).build();
+        let all = Matcher::builder().all("socks5://proxy".to_owned()).build_lossy();
         let error = proxy_of(&"https://a".parse().unwrap(), &all, &variable).unwrap_err();
         assert!(error.starts_with("all_proxy names the proxy socks5://proxy/, but"), "{error}");
         assert!(error.ends_with("set HTTPS_PROXY to such a proxy, or add a to NO_PROXY"), "{error}");
