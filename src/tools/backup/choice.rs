@@ -282,8 +282,8 @@ async fn explain_missing_moment(
     after.sort_by_key(|folder| time_of(folder));
 
     let mut nearest = Vec::new();
-    nearest.extend(first_complete(store, before, range).await?);
-    nearest.extend(first_complete(store, after, range).await?);
+    nearest.extend(first_restorable(store, folders, before, range).await?);
+    nearest.extend(first_restorable(store, folders, after, range).await?);
 
     let mut message = format!("no complete backup has the state at {}", catalog::time_of(at));
     if !nearest.is_empty() {
@@ -292,16 +292,29 @@ async fn explain_missing_moment(
     Ok(message)
 }
 
-/// The name and the moment of the first of these backups that is complete and has all keys of a range.
-async fn first_complete(
+/// The name and the moment of the first candidate that is complete, has all keys of a range, and lacks no earlier backup.
+async fn first_restorable(
     store: &Store,
-    folders: Vec<&Folder>,
+    folders: &[Folder],
+    candidates: Vec<&Folder>,
     range: &KeyRange,
 ) -> Result<Option<String>, ReadError> {
-    let mut backups = readable(store, folders);
-    while let Some(Backup { folder, manifest, .. }) = backups.try_next().await? {
-        if manifest.is_complete() && manifest.range().covers(range) {
-            return Ok(Some(format!("{} (--to {})", folder.name, manifest.timestamp.0)));
+    // The first backup behind a gap. Without it, each incremental one that follows would be traced back to the same gap.
+    let mut broken: Option<String> = None;
+
+    let mut candidates = readable(store, candidates);
+    while let Some(backup) = candidates.try_next().await? {
+        let Backup { folder, manifest, .. } = &backup;
+        let is_behind_gap =
+            manifest.changes_since().is_some() && broken.as_ref().is_some_and(|first| *first <= folder.name);
+        if is_behind_gap || !manifest.is_complete() || !manifest.range().covers(range) {
+            continue;
+        }
+
+        let (at, shown) = (manifest.timestamp, format!("{} (--to {})", folder.name, manifest.timestamp.0));
+        match chain_of(Links::Any, store, folders, backup, at).await {
+            Err(ReadError::Damaged { backup, .. }) => broken = Some(backup),
+            opened => return opened.map(|_| Some(shown)),
         }
     }
     Ok(None)

@@ -248,4 +248,20 @@ mod tests {
             "{message}"
         );
     }
+
+    #[tokio::test]
+    async fn backups_behind_a_gap_are_not_named_as_the_nearest_ones() {
+        let place = tempfile::tempdir().unwrap();
+        let store = store_in(&place);
+        for second in [10, 20, 30, 40, 50, 60] {
+            back_up(&store, second, Some("")).await.ok();
+        }
+        let mut folders = folders_in(&store).await;
+        folders.remove(2);
+
+        let wanted = Wanted { cluster: None, name: None, at: Some(at(55)), keys: WantedKeys::All };
+        let message = open(&store, &folders, &wanted, &drop).await.err().unwrap().to_string();
+        let nearest = format!("the nearest ones: {} (--to {})", folders[1].name, at(20).0);
+        assert!(message.ends_with(&nearest), "{message}");
+    }
 }

@@ -154,8 +154,8 @@ impl Comparer<'_> {
         let saved = definitions::keyspaces(&chain.definitions().map_err(Failure::error)?);
         if let Some(Keyspace { name, .. }) = self.unmatched(known, &saved).or(self.unmatched(&saved, known)) {
             return Err(Failure::bad_input(format!(
-                "keyspace {name} is not the same in this cluster and in the backup; nothing was changed; select other keys, \
-                 or use `quorate restore`"
+                "keyspace {name} is not the same in this cluster and in the backup, or one of them lacks it; nothing was changed; \
+                 select other keys, or use `quorate restore`"
             )));
         }
         self.with_chain(backups, &chain).await
