@@ -294,7 +294,7 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Reserves disk space for later writes of the engine, in addition to the space that it uses now. Returns
     /// the number of reserved bytes. That can be less than requested, and is 0 if the file system cannot
-    /// reserve space.
+    /// reserve space. Must not wait for other writes, since the check of the disk space calls it.
     fn set_aside(&self, _bytes: u64) -> u64 {
         0
     }

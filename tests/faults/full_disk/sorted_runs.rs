@@ -41,7 +41,7 @@ async fn a_full_disk_ends_only_the_run() {
         let engine = FjallEngine::open(&home, &Options::default()).unwrap();
         let changes = pairs(1, 8).into_iter().map(|(key, value)| (key, Some(value))).collect();
         engine.write(Batch { changes }).unwrap();
-        engine.set_aside(32 * MIB);
+        until("the space is reserved", async || engine.set_aside(32 * MIB) >= 32 * MIB).await;
         disks.fill_up_to(0, free_mib);
 
         let written = engine.tables().unwrap().write_run(pairs(2, 2));

@@ -321,7 +321,13 @@ impl Engine for FjallEngine {
         Some(self)
     }
 
+    /// A flush or a merge can use the reserve for seconds. It keeps its size then, and the next call changes it.
     fn set_aside(&self, bytes: u64) -> u64 {
-        self.shared.reserve.locked().resize(bytes)
+        match self.shared.reserve.try_lock() {
+            Ok(mut reserve) => reserve.resize(bytes),
+            Err(_) => {
+                reserve::bytes_in(self.shared.path.parent().expect("the tree is in the engine's directory"))
+            }
+        }
     }
 }

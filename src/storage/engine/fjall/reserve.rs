@@ -33,7 +33,7 @@ impl Reserve {
     }
 
     pub(super) fn reserved_bytes(&self) -> u64 {
-        self.file.metadata().map_or(0, |file| (file.blocks() * BLOCK_BYTES).min(file.len()))
+        self.file.metadata().map_or(0, allocated_bytes)
     }
 
     /// Reserves this many bytes, or as many as the disk has. Returns their number. Errors only make that number lower.
@@ -70,4 +70,13 @@ impl Reserve {
             }
         }
     }
+}
+
+/// The reserved bytes of the engine in this directory, for callers that cannot wait for its [`Reserve`].
+pub(super) fn bytes_in(directory: &Path) -> u64 {
+    fs::metadata(directory.join(FILE)).map_or(0, allocated_bytes)
+}
+
+fn allocated_bytes(file: fs::Metadata) -> u64 {
+    (file.blocks() * BLOCK_BYTES).min(file.len())
 }

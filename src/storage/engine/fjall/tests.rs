@@ -80,6 +80,19 @@ fn a_span_is_used_wherever_its_record_is() {
 }
 
 #[test]
+fn the_reserved_space_is_reported_during_a_flush() {
+    const RESERVED: u64 = 1024 * 1024;
+    let home = tempfile::tempdir().unwrap();
+    let engine = Arc::new(open(home.path()).unwrap());
+    let mut flush = engine.shared.reserve.locked();
+    assert_eq!(flush.resize(RESERVED), RESERVED);
+
+    let (checked, (sender, receiver)) = (Arc::clone(&engine), std::sync::mpsc::channel());
+    thread::spawn(move || sender.send(checked.set_aside(2 * RESERVED)));
+    assert_eq!(receiver.recv_timeout(std::time::Duration::from_secs(30)), Ok(RESERVED));
+}
+
+#[test]
 fn the_space_of_deleted_keys_is_returned() {
     let home = tempfile::tempdir().unwrap();
     let engine = open(home.path()).unwrap();
