@@ -40,6 +40,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const LOW_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Emptying the buffer costs a busy node some seconds, so periodic checks do it only this often.
 const EMPTYING_INTERVAL: Duration = Duration::from_secs(240);
+/// The same while the disk is nearly low. The count misses the collection of old versions until the buffer is emptied.
+const LOW_EMPTYING_INTERVAL: Duration = Duration::from_secs(15);
 /// Nodes delay a rewrite by different numbers of minutes, so that the voters of a shard rarely begin together.
 const DELAYS: u64 = 5;
 /// Collection begins within this time after the floors of a shard have risen.
@@ -307,11 +309,11 @@ impl<'a> Rewriter<'a> {
     /// The bytes of the engine's pairs, or a lower number that is already too high for a rewrite.
     async fn stored_bytes(&mut self, footprint: &Footprint, occasion: Occasion) -> Result<u64, Interruption> {
         let bytes_max = footprint.room();
+        let is_nearly_low = self.host.disk.space.is_nearly_low();
+        let interval = if is_nearly_low { LOW_EMPTYING_INTERVAL } else { EMPTYING_INTERVAL };
         let mut plateau = None;
         loop {
-            if occasion != Occasion::Periodic
-                || self.emptied_at.is_none_or(|at| at.elapsed() >= EMPTYING_INTERVAL)
-            {
+            if occasion != Occasion::Periodic || self.emptied_at.is_none_or(|at| at.elapsed() >= interval) {
                 self.empty_buffer().await?;
             }
             let engine = Arc::clone(&self.engine);
