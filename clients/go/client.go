@@ -66,7 +66,12 @@ func newClient(config Config) (*Client, error) {
 	if err := cmp.Or(config.check(), routesErr, dialerErr, tokenErr); err != nil {
 		return nil, err
 	}
-	return &Client{sender: newSender(newPool(config, dialer, routes, token), routes, config.Timeout, config.Logger)}, nil
+
+	s := newSender(newPool(config, dialer, routes, token), routes, config.Timeout, config.Logger)
+	s.goDirect(config.Direct, func(address string, cluster []byte) linkTransport {
+		return newPool(config, dialer, newRoutes([]string{address}, cluster), token)
+	})
+	return &Client{sender: s}, nil
 }
 
 // Close ends all connections, requests and watches, also those of its keyspaces. Locks that are still held end
@@ -98,12 +103,17 @@ func (c *Client) Get(ctx context.Context, key string, opts ...Option) (Entry, er
 	}
 
 	message := &getRequest{Key: key, Read: o.read, Keyspace: c.keyspace, Freshness: o.freshness}
-	responses, err := read(ctx, c, methodGet, message, nil, func(r *getResponse) bool { return r.Answered != nil })
-	if err != nil {
-		return Entry{}, err
+	get := request{method: c.method(methodGet), body: encode(message)}
+	if !o.has(optionsOfRead) && !c.isUrgent {
+		get.target = target{keyspace: c.keyspace, key: key, isRead: true}
+	}
+	responses, f := send(ctx, c.sender, get, func(r *getResponse) bool { return r.Answered != nil })
+	if f != nil {
+		return Entry{}, f.toError()
 	}
 
 	response := responses[0]
+	c.sender.direct.observe(get.target, response.Answered)
 	if err := c.observe(response.Answered, response.Answered.AsOf, o.freshness); err != nil {
 		return Entry{}, err
 	}

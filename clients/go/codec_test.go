@@ -14,7 +14,7 @@ import (
 func protoFields() map[string]string {
 	tags := map[string]string{}
 	field := regexp.MustCompile(`^ +(?:\w+ )?([\w.]+) (\w+) = (\d+);`)
-	for _, file := range []string{"kv", "error", "cluster"} {
+	for _, file := range []string{"kv", "error", "cluster", "placement", "admin"} {
 		var scopes []string
 		for line := range strings.Lines(string(must(os.ReadFile("../../proto/quorate/v1/" + file + ".proto")))) {
 			words := strings.Fields(line)
@@ -45,6 +45,7 @@ func TestTagsAreThoseOfTheProtoFiles(t *testing.T) {
 
 	for _, m := range []*method{
 		methodStatus, methodGet, methodBatchGet, methodWrite, methodDeleteRange, methodScan, methodWatch, methodKeyHistory,
+		methodLocate, methodListKeyspaces,
 	} {
 		_, name, _ := strings.Cut(strings.ToLower(m.path[1:]), "/")
 		equal(t, fmt.Sprint(m.clusterField), tags[name+"request.clusterid"])
@@ -61,6 +62,8 @@ func FuzzDecode(f *testing.F) {
 		survives[answerBatch](t, data)
 		survives[batchGetResponse](t, data)
 		survives[errorDetail](t, data)
+		survives[listKeyspacesResponse](t, data)
+		survives[locateResponse](t, data)
 		survives[scanResponse](t, data)
 		survives[statusResponse](t, data)
 		survives[watchResponse](t, data)

@@ -38,6 +38,9 @@ type Config struct {
 	// TokenFile is an alternative to Token. The client reads it again while it runs, so the token can be replaced.
 	TokenFile string
 
+	// Direct says whether a busy client sends requests to the leaders of their shards, instead of letting its
+	// node forward them. Default: QUORATE_DIRECT, or DirectAuto.
+	Direct DirectMode
 	// DisableStream makes each request a gRPC call, for a proxy that must see each one. By default, small
 	// requests share the messages of a stream, which is faster.
 	DisableStream bool
@@ -45,6 +48,19 @@ type Config struct {
 	// Default: none, except that slog.Default gets a warning while a watch reaches no node.
 	Logger *slog.Logger
 }
+
+// DirectMode is a value of Config.Direct.
+type DirectMode string
+
+const (
+	// DirectAuto goes to the leaders only if the client's endpoint is an address that a node advertises, and
+	// thus no proxy.
+	DirectAuto DirectMode = "auto"
+	// DirectOn also goes to the leaders from behind a proxy, if it reaches their advertised addresses.
+	DirectOn DirectMode = "on"
+	// DirectOff sends all requests to one node.
+	DirectOff DirectMode = "off"
+)
 
 var (
 	schemePattern  = regexp.MustCompile(`^https?://`)
@@ -67,6 +83,7 @@ func (c Config) withDefaults(getenv func(string) string) Config {
 	}
 
 	c.TLSName = cmp.Or(c.TLSName, getenv("QUORATE_TLS_NAME"))
+	c.Direct = cmp.Or(c.Direct, DirectMode(getenv("QUORATE_DIRECT")), DirectAuto)
 	c.Timeout = cmp.Or(c.Timeout, 10*time.Second)
 	c.Logger = cmp.Or(c.Logger, noLogger)
 	return c
@@ -76,6 +93,8 @@ func (c Config) check() error {
 	switch {
 	case c.Timeout < 0:
 		return invalid("Timeout", "must not be negative")
+	case c.Direct != DirectAuto && c.Direct != DirectOn && c.Direct != DirectOff:
+		return invalid("Direct", "%q is not auto, on or off; check also QUORATE_DIRECT", c.Direct)
 	case c.TLS != nil && c.TLSDir != "":
 		return invalid("TLS", "cannot be combined with TLSDir")
 	case c.TokenFile != "" && c.Token != "":

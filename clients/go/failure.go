@@ -131,6 +131,17 @@ func (f *failure) staysAtNode() bool {
 	return f.reason == "OVERLOADED" || f.reason == "CLOCK_AHEAD"
 }
 
+// breaksLink reports whether other requests to the same address would fail too.
+func (f *failure) breaksLink() bool {
+	return !f.isFromNode || f.reason == "WRONG_CLUSTER" || f.reason == "UNAUTHENTICATED"
+}
+
+// isFinalAtLeader reports whether the own node could only pass on the same refusal. Others, such as that of a
+// right or a keyspace, depend on what a node knows.
+func (f *failure) isFinalAtLeader() bool {
+	return !f.canRetry && (f.coversEarlierAttempts() || classes[f.reason] == ErrFull)
+}
+
 func (f *failure) isHistoryLost() bool {
 	return f.reason == "INVALID" && (f.field == "after" || f.field == "as_of")
 }

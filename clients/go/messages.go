@@ -22,16 +22,18 @@ type method struct {
 }
 
 var (
-	methodStatus      = &method{path: "/quorate.v1.Cluster/Status", clusterField: 1}
-	methodGet         = &method{path: "/quorate.v1.Kv/Get", clusterField: 3, fitsStream: true}
-	methodBatchGet    = &method{path: "/quorate.v1.Kv/BatchGet", clusterField: 3, fitsStream: true}
-	methodWrite       = &method{path: "/quorate.v1.Kv/Write", clusterField: 4, idField: 3, fitsStream: true}
-	methodDeleteRange = &method{path: "/quorate.v1.Kv/DeleteRange", clusterField: 4, idField: 3}
-	methodScan        = &method{path: "/quorate.v1.Kv/Scan", clusterField: 8}
-	methodWatch       = &method{path: "/quorate.v1.Kv/Watch", clusterField: 7}
-	methodKeyHistory  = &method{path: "/quorate.v1.Kv/KeyHistory", clusterField: 4, firstRelease: "0.6.0"}
-	methodHealth      = &method{path: "/grpc.health.v1.Health/Check"}
-	methodRequests    = &method{path: "/quorate.v1.Kv/Requests"}
+	methodStatus        = &method{path: "/quorate.v1.Cluster/Status", clusterField: 1}
+	methodGet           = &method{path: "/quorate.v1.Kv/Get", clusterField: 3, fitsStream: true}
+	methodBatchGet      = &method{path: "/quorate.v1.Kv/BatchGet", clusterField: 3, fitsStream: true}
+	methodWrite         = &method{path: "/quorate.v1.Kv/Write", clusterField: 4, idField: 3, fitsStream: true}
+	methodDeleteRange   = &method{path: "/quorate.v1.Kv/DeleteRange", clusterField: 4, idField: 3}
+	methodScan          = &method{path: "/quorate.v1.Kv/Scan", clusterField: 8}
+	methodWatch         = &method{path: "/quorate.v1.Kv/Watch", clusterField: 7}
+	methodKeyHistory    = &method{path: "/quorate.v1.Kv/KeyHistory", clusterField: 4, firstRelease: "0.6.0"}
+	methodLocate        = &method{path: "/quorate.v1.Placement/Locate", clusterField: 2}
+	methodListKeyspaces = &method{path: "/quorate.v1.Administration/ListKeyspaces", clusterField: 1}
+	methodHealth        = &method{path: "/grpc.health.v1.Health/Check"}
+	methodRequests      = &method{path: "/quorate.v1.Kv/Requests"}
 
 	// The write of a lock waits behind no other request.
 	methodLockWrite = methodWrite.apart(useLocks)
@@ -51,6 +53,8 @@ type freshness struct {
 }
 
 type answered struct {
+	Shard     uint64 `pb:"1"`
+	Replica   uint64 `pb:"2"`
 	Role      uint32 `pb:"3"`
 	Timestamp uint64 `pb:"4,fixed64"`
 	AsOf      uint64 `pb:"5,fixed64"`
@@ -274,13 +278,56 @@ type numberedAnswerFailure struct {
 
 type statusResponse struct {
 	ClusterID []byte     `pb:"1"`
+	Member    member     `pb:"2"`
 	Ready     bool       `pb:"5"`
 	Groups    []struct{} `pb:"7"` // only counted
 	Members   []member   `pb:"8"`
 }
 
 type member struct {
+	ID            uint64 `pb:"1"`
 	ClientAddress string `pb:"5"`
+}
+
+type locateRequest struct {
+	Key string `pb:"1"`
+}
+
+type locateResponse struct {
+	Route shardRoute `pb:"1"`
+}
+
+type shardRoute struct {
+	Shard  shardDescriptor `pb:"1"`
+	Leader uint64          `pb:"2"` // a node, or 0 if unknown
+}
+
+type shardDescriptor struct {
+	ID          uint64    `pb:"1"`
+	Range       keyRange  `pb:"2"`
+	ConfEpoch   uint64    `pb:"3"`
+	BoundsEpoch uint64    `pb:"4"`
+	Replicas    []replica `pb:"5"`
+}
+
+type replica struct {
+	ID   uint64 `pb:"1"`
+	Node uint64 `pb:"2"`
+}
+
+type listKeyspacesResponse struct {
+	Keyspaces []keyspace `pb:"1"`
+}
+
+type keyspace struct {
+	Name    string       `pb:"1"`
+	Prefix  string       `pb:"2"`
+	Hash    keyspaceHash `pb:"3"`
+	Retired bool         `pb:"4"`
+}
+
+type keyspaceHash struct {
+	Buckets uint32 `pb:"1"`
 }
 
 type errorDetail struct {

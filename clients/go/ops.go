@@ -51,6 +51,20 @@ func addMessage(key string, amount int64, ttlS uint32) operation {
 	return operation{AddWithTTL: &operationAddWithTTL{key, amount, ttlS}}
 }
 
+func (op Op) key() string {
+	switch m := op.message; {
+	case m.Put != nil:
+		return m.Put.Key
+	case m.PutWithTTL != nil:
+		return m.PutWithTTL.Key
+	case m.Delete != nil:
+		return m.Delete.Key
+	default:
+		key, _ := op.addedKey()
+		return key
+	}
+}
+
 // addedKey returns false for other operations than additions.
 func (op Op) addedKey() (string, bool) {
 	switch {

@@ -4,7 +4,6 @@ package quorate
 
 import (
 	"bytes"
-	"slices"
 	"strings"
 	"time"
 )
@@ -72,7 +71,7 @@ func rankOf(result probeResult, cluster []byte, firstEndpoint string) rank {
 	}
 
 	isNew := bytes.Equal(cluster, unknownCluster)
-	names := func(address string) bool { return slices.Contains(result.status.Members, member{address}) }
+	names := func(address string) bool { return advertises(result.status.Members, address) }
 	switch {
 	case !isNew && !bytes.Equal(result.status.ClusterID, cluster):
 		return rankOtherCluster

@@ -28,14 +28,18 @@ type routes struct {
 	addresses      []string // the given ones first
 	current        string
 	learnedCluster []byte
-	outdatedAt     time.Time // zero until a node has answered
-	found          string    // by the last search
+	members        []member
+	nodeAt         map[string]uint64 // the node that has last answered at each given address
+	outdatedAt     time.Time         // zero until a node has answered
+	found          string            // by the last search
 	avoided        []string
 	avoidedUntil   time.Time // zero after a node was ready
 }
 
 func newRoutes(given []string, cluster []byte) *routes {
-	return &routes{given: given, requiredCluster: cluster, learnedCluster: cluster, addresses: given, current: given[0]}
+	r := &routes{given: given, requiredCluster: cluster, learnedCluster: cluster, addresses: given, current: given[0]}
+	r.nodeAt = map[string]uint64{}
+	return r
 }
 
 func (r *routes) isGiven(address string) bool {
@@ -80,6 +84,23 @@ func (r *routes) all() []string {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	return slices.Clone(r.addresses)
+}
+
+// view returns what direct requests depend on.
+func (r *routes) view() nodeView {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+
+	view := nodeView{cluster: r.learnedCluster, members: r.members, own: r.current, ownNode: r.nodeAt[r.current]}
+	if len(view.cluster) == 0 {
+		view.cluster = unknownCluster
+	}
+	for _, m := range r.members {
+		if m.ClientAddress == view.own {
+			view.ownNode = m.ID
+		}
+	}
+	return view
 }
 
 // leave selects another node, if possible one that was not tried. Of several requests that fail at a node, only
@@ -163,9 +184,11 @@ func (r *routes) hasLeft(address string, cluster, learnedBefore []byte) bool {
 	return !bytes.Equal(learned, cluster) && (address != r.next(nil) || !bytes.Equal(learned, learnedBefore))
 }
 
+// idsBytes is what the ids of the cluster and of a write add to a request.
+const idsBytes = 36
+
 // withCluster returns a copy of a request that names the expected cluster.
 func withCluster(request []byte, m *method, cluster []byte) []byte {
-	const idsBytes = 36
 	return appendBytes(append(make([]byte, 0, len(request)+idsBytes), request...), m.clusterField, cluster)
 }
 
@@ -196,7 +219,11 @@ func (r *routes) learn(address string, status *statusResponse) {
 	if status.Ready {
 		r.avoidedUntil = time.Time{}
 	}
+	if r.isGiven(address) {
+		r.nodeAt[address] = status.Member.ID
+	}
 	r.learnedCluster = status.ClusterID
+	r.members = status.Members
 	r.addresses = slices.Clone(r.given)
 	for _, member := range status.Members {
 		if member.ClientAddress != "" && !slices.Contains(r.addresses, member.ClientAddress) {
@@ -208,7 +235,7 @@ func (r *routes) learn(address string, status *statusResponse) {
 	}
 
 	// A new node does not know all addresses yet.
-	if status.Ready && !slices.Contains(status.Members, member{}) {
+	if status.Ready && !advertises(status.Members, "") {
 		interval := learnIntervalPerGroup * time.Duration(len(status.Groups))
 		r.outdatedAt = time.Now().Add(min(max(interval, learnIntervalMin), learnIntervalMax))
 	}

@@ -97,7 +97,7 @@ func TestClientReturnsToItsFirstEndpointOnlyWithinItsCluster(t *testing.T) {
 
 func TestClientWithoutRequestsLearnsMembersAfterItsNodeHasStopped(t *testing.T) {
 	scripted(t, []any{broken, done}, func(t *testing.T, db *Client, s *script) {
-		s.setReady("c", "cluster", member{"d"})
+		s.setReady("c", "cluster", member{ClientAddress: "d"})
 		time.Sleep(15 * time.Second)
 		must(db.Put(t.Context(), "k", nil))
 		equal(t, s.addresses, "ad")

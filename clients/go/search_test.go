@@ -74,7 +74,7 @@ func (n *network) status(address string) *statusResponse {
 	status := &statusResponse{ClusterID: fmt.Append(nil, isOther), Ready: n.kindOf(address) != nodeCutOff}
 	for _, other := range n.addresses {
 		if (n.kindOf(other) == nodeOfOtherCluster) == isOther {
-			status.Members = append(status.Members, member{other})
+			status.Members = append(status.Members, member{ClientAddress: other})
 		}
 	}
 	return status

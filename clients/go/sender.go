@@ -65,6 +65,7 @@ type sender struct {
 	searcher  *searcher
 	outageLog outageLog
 	lines     *lines
+	direct    *director
 
 	small, large, watches permits
 
@@ -88,6 +89,7 @@ func (s *sender) close() {
 	s.stop()
 	s.transport.close()
 	s.searcher.close()
+	s.direct.close()
 	s.tasks.Wait()
 }
 
@@ -97,6 +99,8 @@ type request struct {
 	body   []byte
 	write  *pendingWrite // nil for a read
 	pin    *clusterPin   // nil unless the request is one of several pages
+	target target        // zero unless the first attempt may go to the leader
+	link   *link         // nil except in that attempt
 }
 
 // send returns the messages of the response, at least one. One that is not complete counts as a lost answer.
@@ -116,14 +120,15 @@ func send[R any](ctx context.Context, s *sender, r request, isComplete func(*R) 
 	}
 
 	var responses []R
-	f := s.repeat(ctx, lane, limit, func(ctx context.Context, address string) (f *failure) {
+	try := func(ctx context.Context, address string) (f *failure) {
 		for {
 			responses, f = sendOnce(ctx, s, address, r, isComplete)
 			if f == nil || r.write == nil || !r.write.record(f, &s.clock) {
 				return f
 			}
 		}
-	})
+	}
+	f := s.repeat(ctx, lane, limit, try, func() (bool, *failure) { return s.tryLeader(ctx, &r, try) })
 	return responses, f
 }
 
@@ -136,15 +141,22 @@ func sendOnce[R any](
 		if r.write != nil {
 			body = appendBytes(body, r.method.idField, r.write.id[:])
 		}
-		messages, f = s.transport.call(ctx, address, r.method, body)
+		if r.link == nil {
+			messages, f = s.transport.call(ctx, address, r.method, body)
+		} else {
+			messages, f = r.link.call(ctx, r.method, body)
+		}
 		return f
 	}
 
 	var f *failure
-	if r.pin == nil {
-		f = call(s.routes.clusterAt(address))
-	} else {
+	switch {
+	case r.link != nil:
+		f = call(r.link.cluster)
+	case r.pin != nil:
 		f = r.pin.try(s.routes, address, call)
+	default:
+		f = call(s.routes.clusterAt(address))
 	}
 	if f != nil {
 		return nil, f
@@ -161,6 +173,9 @@ func sendOnce[R any](
 
 // attempt tries a request at one node.
 type attempt func(ctx context.Context, address string) *failure
+
+// shortcut makes a first attempt at the leader, or returns false.
+type shortcut func() (isSent bool, f *failure)
 
 // retries is what one request knows of its earlier attempts.
 type retries struct {
@@ -181,12 +196,25 @@ func (r *retries) nextLimit(isSilenceExplained bool) time.Duration {
 }
 
 // repeat makes attempts until one succeeds, and otherwise returns the failure to report. The context has a
-// deadline, and limit is the time of the first attempt.
-func (s *sender) repeat(ctx context.Context, lane permits, limit time.Duration, try attempt) *failure {
+// deadline, and limit is the time of the first attempt. tryFirst may be nil.
+func (s *sender) repeat(ctx context.Context, lane permits, limit time.Duration, try attempt, tryFirst shortcut) *failure {
 	var reported *failure
 	r := retries{limit: limit}
 	total := timeLeft(ctx)
 	for attempts := 1; s.acquire(ctx, lane); attempts++ {
+		// Only with the permit, since a route can expire during the wait for it.
+		if attempts == 1 && tryFirst != nil {
+			began := time.Now()
+			if isSent, f := tryFirst(); isSent {
+				lane.release()
+				if f == nil || f.isFinalAtLeader() {
+					return f
+				}
+				reported = s.leaveLeader(ctx, &r, f, began)
+				continue
+			}
+		}
+
 		address, f := s.tryNext(ctx, &r, try)
 		lane.release()
 		if f == nil {
@@ -220,6 +248,44 @@ func (s *sender) repeat(ctx context.Context, lane permits, limit time.Duration, 
 	return ended(ctx, s.searcher.explain(reported))
 }
 
+// tryLeader is the shortcut of a request.
+func (s *sender) tryLeader(ctx context.Context, r *request, try attempt) (bool, *failure) {
+	if r.link = s.direct.linkFor(ctx, r.target); r.link == nil {
+		return false, nil
+	}
+	defer func() { r.link = nil }()
+	attemptCtx, cancel := context.WithTimeout(ctx, attemptFirst)
+	defer cancel()
+
+	f := try(attemptCtx, r.link.address)
+	if f == nil {
+		return true, nil
+	}
+	s.log.Debug("direct attempt failed", "address", r.link.address, "reason", f.reason, "message", f.message)
+	if f.canRetry && !f.staysAtNode() && ctx.Err() == nil {
+		s.direct.forgetLeader(r.target)
+	}
+	return true, f
+}
+
+// leaveLeader prepares the retry after a direct attempt. It returns the failure to report if no later one says
+// more; a refusal counts only if the own node repeats it.
+func (s *sender) leaveLeader(ctx context.Context, r *retries, f *failure, began time.Time) *failure {
+	if hasTimedOut(began, r.limit) {
+		r.timeouts++
+	}
+	if f.staysAtNode() {
+		s.pause(ctx, f.retryAfter+doubled(backoffFirst, backoffMax, 1, rand.Float64()))
+	} else if timeLeft(ctx) < attemptMin {
+		s.waitForEnd(ctx)
+	}
+
+	if !f.canRetry {
+		return nil
+	}
+	return f
+}
+
 // tryNext selects a node, makes one attempt there, and returns its address.
 func (s *sender) tryNext(ctx context.Context, r *retries, try attempt) (string, *failure) {
 	proposed := s.routes.next(r.tried)
@@ -244,14 +310,18 @@ func (s *sender) tryNext(ctx context.Context, r *retries, try attempt) (string, 
 		return address, f
 	}
 
-	// A node or a proxy can report the end of the time slightly early.
-	hasTimedOut := time.Since(began) >= limit/10*9
-	isSilent := s.searcher.noteFailure(address, f, began, hasTimedOut || ctx.Err() != nil)
-	if hasTimedOut {
+	isTimeout := hasTimedOut(began, limit)
+	isSilent := s.searcher.noteFailure(address, f, began, isTimeout || ctx.Err() != nil)
+	if isTimeout {
 		r.timeouts++
 		r.hasMetSilence = r.hasMetSilence || isSilent
 	}
 	return address, f
+}
+
+// hasTimedOut allows for a node or a proxy that reports the end of the time slightly early.
+func hasTimedOut(began time.Time, limit time.Duration) bool {
+	return time.Since(began) >= limit/10*9
 }
 
 func (s *sender) tryWithin(ctx context.Context, limit time.Duration, address string, try attempt, isLarge bool) *failure {

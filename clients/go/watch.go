@@ -182,7 +182,7 @@ func (w *Watch) connect() *failure {
 			f = w.pin.try(s.routes, address, open)
 		}
 		return f
-	})
+	}, nil)
 }
 
 // open begins a call, which outlives the attempt if it succeeds.

@@ -102,6 +102,7 @@ type preparedWrite struct {
 	sender     *sender
 	method     *method
 	body       []byte
+	target     target
 	conditions []condition // that of the lock first, and those of bounds last
 	additions  int
 	lock       *Lock
@@ -141,11 +142,18 @@ func (c *Client) prepare(ops []Op, conditions []Condition, lock *Lock) (*prepare
 	if w.body = encode(message); len(w.body) > writeBytesMax+framingBytesMax {
 		return nil, invalid("write", "its keys and values must have at most %d bytes", writeBytesMax)
 	}
+	// The leader of the first key coordinates a write to several shards.
+	w.target = target{keyspace: c.keyspace, key: ops[0].key()}
 	return w, nil
 }
 
 func (w *preparedWrite) send(ctx context.Context, pending pendingWrite) (Written, error) {
-	responses, f := send(ctx, w.sender, request{method: w.method, body: w.body, write: &pending}, w.isAnswer)
+	write := request{method: w.method, body: w.body, write: &pending}
+	// Locks and urgent runs have connections of their own. The link of a large write would seem silent.
+	if w.method == methodWrite && len(w.body) <= smallBytesMax-idsBytes && !pending.isUncertain {
+		write.target = w.target
+	}
+	responses, f := send(ctx, w.sender, write, w.isAnswer)
 	if f != nil {
 		resolve := func(ctx context.Context) (Written, error) { return w.send(ctx, pending) }
 		return Written{}, pending.toError(w.explain(f), resolve)
@@ -153,6 +161,7 @@ func (w *preparedWrite) send(ctx context.Context, pending pendingWrite) (Written
 
 	response := responses[0]
 	w.sender.clock.observe(&response.Answered)
+	w.sender.direct.observe(write.target, &response.Answered)
 	if response.Done == nil {
 		return Written{}, w.refusal(response.ConditionFailed)
 	}
