@@ -5,5 +5,5 @@ import pytest
 
 @pytest.fixture(autouse=True)
 def without_settings(monkeypatch):
-    for name in ("QUORATE_ENDPOINTS", "QUORATE_TLS_DIR", "QUORATE_TLS_NAME", "QUORATE_ACCESS_TOKEN"):
-        monkeypatch.delenv(name, raising=False)
+    for name in ("ENDPOINTS", "TLS_DIR", "TLS_NAME", "ACCESS_TOKEN", "DIRECT"):
+        monkeypatch.delenv(f"QUORATE_{name}", raising=False)

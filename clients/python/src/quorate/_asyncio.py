@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar, cast
 
 import grpc
@@ -13,6 +14,7 @@ import grpc.aio
 
 from quorate import _blocking, _idle, _process
 from quorate._connections import Connection, Connections
+from quorate._direct import Supervisor
 from quorate._rules import arguments, failures
 from quorate._rules.effects import (
     CANCEL_DELAY_MAX,
@@ -30,12 +32,13 @@ from quorate._rules.effects import (
     Steps,
     Wait,
 )
+from quorate._rules.leaders import Plan
 from quorate._rules.retries import ATTEMPT_FIRST
 from quorate._rules.sender import Sender
 from quorate._rules.streams import Request
 from quorate._rules.turns import Turn
 from quorate._streams import TICK, Streams
-from quorate._transport import Transport, Use, end_of_stream, failure_of
+from quorate._transport import Transport, Use, end_of_stream, failure_of, use_of
 
 T = TypeVar("T")
 
@@ -83,6 +86,12 @@ class Driver:
 
     def maybe_learn(self) -> None:
         """Uses the event loop and its connections while that runs, and otherwise a thread."""
+        # With gevent, the supervisor would be a greenlet, which an event loop does not run.
+        if not _process.has_gevent() and (leaders := self._sender.leaders).take_turn():
+            connections = self._connections
+            Supervisor(
+                leaders, self._requests, lambda plan: self.call_soon(partial(self._follow, connections, plan))
+            ).start()
         if self._connections.is_closed or not self._sender.take_idle_round():
             return
         if (loop := self._loop) is not None and loop.is_running():
@@ -103,6 +112,17 @@ class Driver:
         if not self._connections.is_closed:
             self._learning = asyncio.create_task(self.run(self._sender.learn_while_idle()))
             self._learning.add_done_callback(_ignore_error)
+
+    def _follow(self, connections: Connections, plan: Plan) -> None:
+        """Calls cannot use the channels of the supervisor, so they have their own to the same leaders."""
+        for address in plan.disconnect:
+            for channel in connections.remove(address, Use.DIRECT):
+                self._spawn(channel.close())
+        for peer in plan.connect:
+            connections.add_direct(peer.address)
+            if (connection := connections.take(peer.address, Use.DIRECT)) is not None:
+                connection.channel.get_state(try_to_connect=True)
+                connections.give_back(connection, None)
 
     def _enter_loop(self) -> None:
         loop = asyncio.get_running_loop()
@@ -204,18 +224,19 @@ class Driver:
             await asyncio.wait([task])
         finally:
             task.cancel()
-        # gRPC cancels a call that has outlasted the grace period of `close`.
+        # gRPC cancels a call that has outlasted the grace period of `close`, or whose leader is silent.
         if task.cancelled():
-            return failures.no_answer(effect.address, "the client was closed")
+            closed = "connection to this leader" if effect.is_direct else "client"
+            return failures.no_answer(effect.address, f"the {closed} was closed")
         return task.result()
 
     async def _send(self, effect: Call) -> Any:
         if isinstance(effect.link, _Link):
             is_closed = self._connections.is_closed
             return failures.CLOSED if is_closed else await self._send_on(effect.link.connection, effect)
-        connection = self._connections.take(effect.address, Use.LARGE if effect.is_large else Use.SMALL)
+        connection = self._connections.take(effect.address, use_of(effect))
         if connection is None:
-            return failures.CLOSED
+            return failures.NOT_CONNECTED if effect.is_direct else failures.CLOSED
         outcome = None
         try:
             outcome = await self._send_on(connection, effect)

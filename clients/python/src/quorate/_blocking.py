@@ -14,6 +14,7 @@ import grpc
 
 from quorate import _idle, _process
 from quorate._connections import Connection, Connections
+from quorate._direct import Supervisor
 from quorate._rules import failures
 from quorate._rules.effects import (
     WATCH,
@@ -34,7 +35,7 @@ from quorate._rules.sender import Sender
 from quorate._rules.streams import Request
 from quorate._rules.turns import Turn
 from quorate._streams import Streams
-from quorate._transport import Transport, Use, end_of_stream, failure_of
+from quorate._transport import Transport, Use, end_of_stream, failure_of, use_of
 
 T = TypeVar("T")
 
@@ -71,6 +72,8 @@ class Driver:
     def maybe_learn(self) -> None:
         if self._sender.take_idle_round():
             _idle.start_round(self.learn, self.interrupt_learning)
+        if (leaders := self._sender.leaders).take_turn():
+            Supervisor(leaders, self._requests).start()
 
     def learn(self, job: "futures.Future[None]") -> None:
         with suppress(futures.CancelledError):
@@ -78,7 +81,7 @@ class Driver:
 
     def interrupt_learning(self) -> None:
         """The node does not answer. Other calls to it fail too, and are retried."""
-        _close_all(self._connections.remove(self._sender.routes.current))
+        _close_all(self._connections.remove(self._sender.routes.current, Use.SMALL))
 
     def has_watch(self) -> bool:
         return any(stream.is_open for stream in list(self._streams))
@@ -135,9 +138,9 @@ class Driver:
         if isinstance(effect.link, _Link):
             with effect.link.in_call:
                 return self._send(effect.link.connection, effect)
-        connection = self._take(effect.address, Use.LARGE if effect.is_large else Use.SMALL)
+        connection = self._take(effect.address, use_of(effect))
         if connection is None:
-            return failures.CLOSED
+            return failures.NOT_CONNECTED if effect.is_direct else failures.CLOSED
         outcome = None
         try:
             outcome = self._send(connection, effect)

@@ -46,9 +46,12 @@ class Connections:
         self.is_closed = False
 
     def take(self, address: str, use: Use) -> Connection | None:
-        """A connection for one call, which ends with `give_back`. `None` after `close`."""
+        """A connection for one call, which ends with `give_back`. `None` after `close`.
+
+        Also `None` for `DIRECT` outside of `add_direct` and `remove`: nothing would notice its silence.
+        """
         with self._mutex:
-            if self.is_closed:
+            if self.is_closed or (use is Use.DIRECT and (address, use) not in self._open):
                 return None
             # A watch on a connection of its own makes gRPC crash in many forked children.
             if use is Use.WATCHES and self._calls(address, Use.SMALL) < CALLS_MAX:
@@ -61,6 +64,11 @@ class Connections:
                 known.append(found := Connection(channel, address, use, certificates))
             found.calls += 1
             return found
+
+    def add_direct(self, address: str) -> None:
+        """Permits connections to a leader."""
+        with self._mutex:
+            self._open.setdefault((address, Use.DIRECT), [])
 
     def end_probe(self, connection: Connection, is_kept: bool) -> list[Any]:
         """Ends the use `PROBE`. If kept, it replaces those for small requests. Returns channels to close."""
@@ -81,10 +89,10 @@ class Connections:
             ]
             return [each.channel for each in replaced if not each.calls]
 
-    def remove(self, address: str) -> list[Any]:
-        """Returns the channels for small requests to a node. Closing them ends their calls."""
+    def remove(self, address: str, use: Use) -> list[Any]:
+        """Returns the channels to a node. Closing them ends their calls."""
         with self._mutex:
-            removed = self._open.pop((address, Use.SMALL), [])
+            removed = self._open.pop((address, use), [])
             for connection in removed:
                 connection.is_retired = True
         return [connection.channel for connection in removed]

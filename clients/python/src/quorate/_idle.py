@@ -26,12 +26,12 @@ class Learner(Protocol):
     """A driver."""
 
     def maybe_learn(self) -> None:
-        """Begins to ask for the members if that is due. Does not wait."""
+        """Begins to ask for the members, or to follow the leaders, if that is due. Does not wait."""
 
 
 @dataclass(eq=False)
 class _Round:
-    """A thread that asks for the members of one client."""
+    """A thread that works for one client in the background."""
 
     interrupt: Callable[[], None]
     job: "Future[None]" = field(default_factory=Future)
@@ -60,6 +60,12 @@ class _Schedule:
         with self._mutex:
             self.learners.discard(learner)
 
+    def admit(self, started: _Round) -> bool:
+        with self._mutex:
+            if not self._pauses:
+                self.rounds.add(started)
+            return not self._pauses
+
     def pause(self) -> None:
         """Returns when no round is in gRPC."""
         with self._mutex:
@@ -78,10 +84,10 @@ class _Schedule:
             self._pauses -= 1
 
     def _run(self) -> None:
-        _sleep(TICK)
+        sleep(TICK)
         # A greenlet continues in the child of a fork, which has another schedule.
         while self is _schedule and self._tick():
-            _sleep(TICK)
+            sleep(TICK)
 
     def _tick(self) -> bool:
         with self._mutex:
@@ -103,8 +109,8 @@ def forget(learner: Learner) -> None:
     _schedule.remove(learner)
 
 
-def start_round(work: Callable[["Future[None]"], None], interrupt: Callable[[], None]) -> None:
-    """For `maybe_learn`. `work` must end when its job is cancelled, and `interrupt` must end its call."""
+def start_round(work: Callable[["Future[None]"], None], interrupt: Callable[[], None]) -> bool:
+    """Returns whether it began. `work` must end when its job is cancelled, and `interrupt` end its call."""
     started, rounds = _Round(interrupt), _schedule.rounds
 
     def run() -> None:
@@ -114,14 +120,17 @@ def start_round(work: Callable[["Future[None]"], None], interrupt: Callable[[], 
             rounds.discard(started)
             started.has_finished.set()
 
-    rounds.add(started)
+    if not _schedule.admit(started):
+        return False
     try:
         _process.start_thread(_process.IDLE_THREAD, run)
     except RuntimeError:
         rounds.discard(started)
+        return False
+    return True
 
 
-def _sleep(seconds: float) -> None:
+def sleep(seconds: float) -> None:
     if _process.has_gevent():
         # Otherwise `gevent.wait()` would wait for this greenlet.
         sys.modules["gevent"].sleep(seconds, ref=False)

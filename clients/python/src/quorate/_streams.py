@@ -23,7 +23,7 @@ from quorate._rules.effects import Call
 from quorate._rules.failures import Failure
 from quorate._rules.sender import Lane, Sender
 from quorate._rules.streams import Phase, Request, RequestStream
-from quorate._transport import Transport, Use, log_failure
+from quorate._transport import Transport, Use, log_failure, use_of
 
 _LOG = logging.getLogger("quorate")
 
@@ -39,30 +39,34 @@ Wake: TypeAlias = Callable[[list[Request]], None]
 
 
 class Streams:
-    """The streams of a client: at most one that takes requests for each node. Thread-safe."""
+    """The streams of a client: at most one that takes requests for each node and use. Thread-safe."""
 
     def __init__(self, transport: Transport, connections: Connections, sender: Sender, wake: Wake) -> None:
         self.transport = transport
         self.connections = connections
         self.now = sender.environment.now
         self.wake = wake
+        self._sender = sender
         self._turns = sender.turns[Lane.SMALL]
         self._mutex = threading.Lock()
-        self._latest: dict[str, Stream] = {}
+        self._latest: dict[tuple[str, Use], Stream] = {}
 
     def stream_for(self, call: Call) -> "Stream | None":
         """The stream that may take an attempt. Opens one in the background if that is due."""
         if not self.transport.has_streams or not streams.fits_stream(call, self._turns.granted):
             return None
-        stream = self._latest.get(call.address)
+        target = call.address, use_of(call)
+        stream = self._latest.get(target)
         if stream is not None and stream.is_current():
             if stream.token != self.transport.token.current():
                 stream.retire()
             return stream
+        if call.is_direct and self._sender.leaders.waiting_for(call.address) < streams.CONCURRENT_DIRECT_MIN:
+            return None
         with self._mutex:
-            if self._latest.get(call.address) is not stream or self.connections.is_closed:
+            if self._latest.get(target) is not stream or self.connections.is_closed:
                 return None
-            stream = self._latest[call.address] = Stream(self, call.address)
+            stream = self._latest[target] = Stream(self, *target)
         stream.start()
         return None
 
@@ -72,6 +76,16 @@ class Streams:
         for stream in running:
             stream.retire()
         return bool(running)
+
+    def disconnect(self, address: str) -> None:
+        """Closes the connections to a leader. The requests in them fail."""
+        channels = self.connections.remove(address, Use.DIRECT)
+        with self._mutex:
+            stream = self._latest.pop((address, Use.DIRECT), None)
+        if stream is not None:
+            stream.end("the client has closed the connection to this leader")
+        for channel in channels:
+            channel.close()
 
     def close(self) -> None:
         """Closes the connections. The requests in their streams fail."""
@@ -90,12 +104,13 @@ class Streams:
 class Stream:
     """One call. A thread supervises it, another one reads it, and a thread of gRPC writes it."""
 
-    def __init__(self, owner: Streams, address: str) -> None:
+    def __init__(self, owner: Streams, address: str, use: Use) -> None:
         self.owner = owner
         self.token = owner.transport.token.current()
         """That of the user when the stream began. The node uses it for all requests."""
         self.has_finished = threading.Event()
         self._address = address
+        self._use = use
         self._now = owner.now
         self._state = RequestStream(address, self._now())
         # Reentrant, because the garbage collector abandons the request of a dropped task at any moment.
@@ -165,7 +180,7 @@ class Stream:
         connection = None
         try:
             _process.maybe_adapt_to_gevent()
-            if (connection := self.owner.connections.take(self._address, Use.SMALL)) is not None:
+            if (connection := self.owner.connections.take(self._address, self._use)) is not None:
                 self._supervise(self.owner.transport.start_stream(connection.channel, self._batches()))
         except (grpc.RpcError, ValueError, RuntimeError) as error:
             # The channel was closed, or the process can start no thread.

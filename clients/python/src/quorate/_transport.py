@@ -12,7 +12,7 @@ import grpc
 
 from quorate._certificates import Certificates, CertificateSource
 from quorate._rules import failures
-from quorate._rules.effects import REQUESTS, Environment
+from quorate._rules.effects import REQUESTS, Call, Environment
 from quorate._rules.routes import Routes
 from quorate._rules.sender import Sender
 from quorate._rules.settings import Settings
@@ -54,6 +54,14 @@ class Use(Enum):
     LARGE = auto()
     WATCHES = auto()
     PROBE = auto()
+    DIRECT = auto()
+    """Small requests to a leader. Closing it affects nothing else."""
+
+
+def use_of(call: Call) -> Use:
+    if call.is_direct:
+        return Use.DIRECT
+    return Use.LARGE if call.is_large else Use.SMALL
 
 
 class Transport:
@@ -97,7 +105,8 @@ def sender_of(settings: Settings, transport: Transport) -> Sender:
     environment = Environment(
         _monotonic, lambda: time.time_ns() // 1_000_000, os.urandom, os.getpid, _LOG.warning
     )
-    return Sender(Routes(settings.endpoints, settings.cluster_id), environment, transport.token.maybe_reread)
+    routes = Routes(settings.endpoints, settings.cluster_id)
+    return Sender(routes, environment, transport.token.maybe_reread, settings.direct)
 
 
 def failure_of(address: str, error: Any, use: Use = Use.SMALL) -> failures.Failure:

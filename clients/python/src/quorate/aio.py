@@ -47,6 +47,7 @@ from quorate.types import (
     Consistency,
     Data,
     Delete,
+    Direct,
     Entry,
     Event,
     History,
@@ -109,10 +110,11 @@ def connect(
     token: str | None = None,
     token_file: str | os.PathLike[str] | None = None,
     stream: bool = True,
+    direct: Direct | None = None,
 ) -> Client:
     """Creates a client. It connects at its first request. The arguments are those of `quorate.connect`."""
     settings = settings_of(
-        os.environ, endpoints, timeout, cluster, tls_dir, token, stream, tls_name, token_file
+        os.environ, endpoints, timeout, cluster, tls_dir, token, stream, tls_name, token_file, direct
     )
     return _client_of(settings)
 

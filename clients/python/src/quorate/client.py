@@ -22,7 +22,19 @@ from quorate._rules.settings import Settings, settings_of
 from quorate._rules.watches import Position, Watcher, watched_range
 from quorate._shared import BaseClient, BaseLock, BaseTransaction, call_transactional, lease_of
 from quorate._transport import Transport, sender_of
-from quorate.types import Conditions, Consistency, Data, Entry, Event, History, Page, Pairs, Time, Written
+from quorate.types import (
+    Conditions,
+    Consistency,
+    Data,
+    Direct,
+    Entry,
+    Event,
+    History,
+    Page,
+    Pairs,
+    Time,
+    Written,
+)
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
@@ -42,6 +54,7 @@ def connect(
     token: str | None = None,
     token_file: str | os.PathLike[str] | None = None,
     stream: bool = True,
+    direct: Direct | None = None,
 ) -> Client:
     """Creates a client. It connects at its first request.
 
@@ -54,9 +67,11 @@ def connect(
         token: The token of a user. Default: `QUORATE_ACCESS_TOKEN`.
         token_file: An alternative to `token`. The client reads it again, so the token can be replaced.
         stream: Whether concurrent requests share the messages of a stream. `False`: each is a gRPC call.
+        direct: Whether a busy client sends to the leaders of shards: `on`, `off`, or `auto` for only if its
+            endpoint is the advertised address of a node. Default: `QUORATE_DIRECT`, or `auto`.
     """
     settings = settings_of(
-        os.environ, endpoints, timeout, cluster, tls_dir, token, stream, tls_name, token_file
+        os.environ, endpoints, timeout, cluster, tls_dir, token, stream, tls_name, token_file, direct
     )
     return _client_of(settings)
 

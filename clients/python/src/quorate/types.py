@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TypeAlias, TypedDict
+from typing import Literal, TypeAlias, TypedDict
 
 Data: TypeAlias = bytes | str
 """A key or a value. Text is stored as UTF-8."""
@@ -15,6 +15,9 @@ Pairs: TypeAlias = (
 
 Time: TypeAlias = float | timedelta
 """A span of time. A number means seconds."""
+
+Direct: TypeAlias = Literal["auto", "on", "off"]
+"""Whether a client sends requests to the leaders of their shards."""
 
 
 class Consistency(TypedDict, total=False):

@@ -133,6 +133,8 @@ class ScriptedJob:
 class Script:
     """Gives `answers` in their order to calls and streams, then `otherwise`. Raises exceptions among them."""
 
+    direct = "auto"
+
     def __init__(self, *answers, otherwise=None, nodes="abc", members=None, down="", cluster=b""):
         self.answers, self.otherwise = deque(answers), otherwise
         self.members, self.down, self.paused = members or nodes, down, ""
@@ -152,7 +154,7 @@ class Script:
         environment = Environment(
             lambda: self.time, self.wall_ms, self.random.randbytes, lambda: 1, self.warnings.append
         )
-        sender = Sender(Routes(list(nodes), cluster), environment, lambda: self.has_token_file)
+        sender = Sender(Routes(list(nodes), cluster), environment, lambda: self.has_token_file, self.direct)
         self.keys = Keys(sender, self.run, timeout=10)
 
     def wall_ms(self):

@@ -7,7 +7,7 @@ from itertools import count, islice
 import pytest
 
 import quorate
-from quorate._rules import many, shards
+from quorate._rules import layouts, many, shards
 from quorate._rules.effects import LIST_KEYSPACES, LOCATE, WRITE, Call
 from quorate.v1.admin_pb2 import ListKeyspacesResponse
 from quorate.v1.placement_pb2 import LocateResponse
@@ -84,10 +84,10 @@ def test_shards_are_located_again_after_a_while():
 
 def test_keys_of_a_hash_keyspace_are_batched_by_their_buckets():
     published = {0: 0x726FDB47DD0E0E31, 7: 0xAB0200F58B01D137, 8: 0x93F5F5799A932462, 63: 0x958A324CEB064572}
-    assert {length: shards.siphash(bytes(range(length))) for length in published} == published
+    assert {length: layouts.siphash(bytes(range(length))) for length in published} == published
     store = Store(starts=[b"h/\0\2"])
     store.put_many(numbered(100), keyspace="h")
-    halves = [{shards.siphash(key) >> 63 for key, _ in write} for write in store.applied]
+    halves = [{layouts.siphash(key) >> 63 for key, _ in write} for write in store.applied]
     assert halves in ([{0}, {1}], [{1}, {0}])
 
 

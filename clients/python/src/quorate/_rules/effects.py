@@ -102,6 +102,8 @@ class Call:
     is_large: bool = False
     """Such a request must not delay small ones, and may keep a slow link busy for all its time."""
     link: Link | None = None
+    is_direct: bool = False
+    """It uses the connection that was opened to a leader, and fails if that is closed."""
 
 
 @dataclass(frozen=True)

@@ -59,6 +59,8 @@ class Failure:
     """That of a node that has answered `WRONG_CLUSTER`."""
     is_silence: bool = False
     """Whether nothing at all has come back, as from a paused node or an address that drops packets."""
+    leader: str = ""
+    """The address of a direct attempt. Such a failure says nothing about the client's own node."""
 
     def after(self, seconds: float) -> "Failure":
         """The same failure, given the time that the attempt has taken."""
@@ -80,6 +82,7 @@ class Failure:
 
 
 CLOSED = Failure("CLOSED", "the client is closed", is_from_node=False)
+NOT_CONNECTED = Failure("UNAVAILABLE", "the connection to the leader is closed", 0, is_from_node=False)
 NO_TURN = Failure(
     "OVERLOADED",
     "this client has too many requests in progress; start fewer at once, or allow a longer timeout",

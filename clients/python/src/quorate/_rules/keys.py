@@ -13,6 +13,7 @@ from quorate._rules import arguments
 from quorate._rules.bounds import is_bound
 from quorate._rules.effects import BATCH_GET, DELETE_RANGE, FOLLOW, GET, SCAN, WRITE, Steps
 from quorate._rules.ids import PendingWrite
+from quorate._rules.leaders import Shortcut
 from quorate._rules.sender import Lane, Sender
 from quorate.errors import ConditionFailed, Invalid, LockLost, OutOfBounds, QuorateError, UnknownOutcome
 from quorate.types import Data, Entry, Time, Written
@@ -115,7 +116,7 @@ class Keys:
     keyspace: str = ""
     session: Session | None = None
     lane: Lane | None = None
-    """For gets, scans and writes. `None`: the lane for their size."""
+    """For gets, scans and writes. `None`: the lane for their size, and small ones may go to the leader."""
 
     def within(self, keyspace: str) -> "Keys":
         # In the protocol, an empty name means all keys of the cluster.
@@ -138,7 +139,10 @@ class Keys:
 
     def get(self, key: Data, mode: ReadMode = LINEARIZABLE) -> Steps[Entry | None]:
         request = kv_pb2.GetRequest(key=arguments.key(key), **self.read_fields(mode))
-        response = yield from self.sender.read(GET, request, self.deadline(), lane=self.lane)
+        shortcut = self._shortcut(request.key, is_write=False) if mode is LINEARIZABLE else None
+        response = yield from self.sender.read(GET, request, self.deadline(), None, self.lane, shortcut)
+        if shortcut is not None:
+            shortcut.observe(response.answered)
         self.observe(response.answered, response.answered.as_of, mode)
         return _entry(request.key, response)
 
@@ -153,8 +157,13 @@ class Keys:
         request = kv_pb2.BatchGetRequest(keys=arguments.keys(keys), **self.read_fields(mode))
         if not request.keys:
             return [], 0
-        response = yield from self.sender.read(BATCH_GET, request, self.deadline(), lane=self.lane)
+        # This is the get of a transaction. Several keys can have several leaders.
+        is_get = len(request.keys) == 1 and mode is LINEARIZABLE
+        shortcut = self._shortcut(request.keys[0], is_write=False) if is_get else None
+        response = yield from self.sender.read(BATCH_GET, request, self.deadline(), None, self.lane, shortcut)
         for answered in response.answered:
+            if shortcut is not None:
+                shortcut.observe(answered)
             self.observe(answered, answered.as_of, mode)
         entries = [_entry(key, item) for key, item in zip(request.keys, response.items, strict=True)]
         return entries, max((answered.as_of for answered in response.answered), default=0)
@@ -216,7 +225,10 @@ class Keys:
             operations=operations, conditions=[*held, *conditions], keyspace=self.keyspace
         )
         _check_size(request)
-        response = yield from self.sender.write(WRITE, request, write, self.deadline(), self.lane)
+        shortcut = self._shortcut(_first_key(request.operations), is_write=True)
+        response = yield from self.sender.write(WRITE, request, write, self.deadline(), self.lane, shortcut)
+        if shortcut is not None:
+            shortcut.observe(response.answered)
         self.observe(response.answered, response.answered.as_of)
         if not response.HasField("condition_failed"):
             return Written(response.done.version, response.done.deleted, tuple(response.done.numbers))
@@ -287,6 +299,11 @@ class Keys:
             error._resolve = lambda: self.run(again(request_id))
             raise
 
+    def _shortcut(self, key: bytes, is_write: bool) -> Shortcut | None:
+        if self.lane is not None or not key:
+            return None
+        return self.sender.leaders.shortcut(self.keyspace, key, is_write)
+
     def _delete_rest(
         self, request: kv_pb2.DeleteRangeRequest, deleted: int, request_id: UUID | None
     ) -> Steps[int]:
@@ -319,6 +336,12 @@ def _entry(key: bytes, item: kv_pb2.GetResponse | kv_pb2.BatchGetItem) -> Entry 
     if not item.HasField("found"):
         return None
     return Entry(key, item.found.value, item.found.version, item.found.ttl_s or None)
+
+
+def _first_key(operations: Sequence[Operation]) -> bytes:
+    """The leader of this key coordinates a write to several shards. Empty if the write is invalid."""
+    kind = operations[0].WhichOneof("kind") if operations else None
+    return bytes(getattr(operations[0], kind).key) if kind else b""
 
 
 def _check_size(request: kv_pb2.WriteRequest) -> None:

@@ -146,7 +146,7 @@ class Lease:
     def verify(self) -> Steps[None]:
         """Raises `LockLost` unless the key still has the value of this lease."""
         # Many transactions can do this at once, and must not delay the renewals.
-        entry = yield from replace(self._keys, lane=None).get(self._key)
+        entry = yield from replace(self._keys, lane=Lane.SMALL).get(self._key)
         if entry is None or entry.value != self._value:
             raise self.lose()
 

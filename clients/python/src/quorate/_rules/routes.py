@@ -36,6 +36,10 @@ class Routes:
         self._given = self.addresses = tuple(dict.fromkeys(given))
         self.current = self._given[0]
         self._required_cluster = self.learned_cluster = cluster_id
+        self.members: dict[int, str] = {}
+        """The advertised addresses, by node id."""
+        self.node_ids: dict[str, int] = {}
+        """By advertised address, and by the address that has reported them."""
         self.silent: set[str] = set()
         self._silence_at = self._searching_until = self._returns_paused_until = -math.inf
         self._foreign: set[str] = set()
@@ -241,6 +245,8 @@ class Routes:
             if status.ready:
                 self._unready_since = math.inf
             self.learned_cluster = status.cluster_id
+            self.members = {each.id: each.client_address for each in status.members if each.client_address}
+            self.node_ids = {each: node for node, each in self.members.items()} | {address: status.member.id}
             self.addresses = tuple(dict.fromkeys([*self._given, *filter(None, reported)]))
             self.silent.intersection_update(self.addresses)
             if self.current not in self.addresses:

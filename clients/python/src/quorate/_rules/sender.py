@@ -16,11 +16,13 @@ from quorate._rules.conflict_lines import ConflictLines
 from quorate._rules.effects import HEALTH, SERVING, STATUS, Call, Environment, Method, Sleep, Steps, Wait
 from quorate._rules.failures import NO_TURN, Failure, of_method, of_write
 from quorate._rules.ids import PendingWrite, RequestIds
+from quorate._rules.leaders import Leaders, Shortcut
 from quorate._rules.pins import ClusterPin
 from quorate._rules.retries import ATTEMPT_FIRST, SMALL_BYTES_MAX
 from quorate._rules.routes import Routes
 from quorate._rules.search import Searcher
 from quorate._rules.turns import Turn, Turns
+from quorate.types import Direct
 from quorate.v1.cluster_pb2 import StatusRequest, StatusResponse
 
 T = TypeVar("T")
@@ -78,13 +80,14 @@ class Sender:
     """Shared by all threads or tasks of a client."""
 
     def __init__(
-        self, routes: Routes, environment: Environment, maybe_reread_token: Callable[[], bool]
+        self, routes: Routes, environment: Environment, maybe_reread_token: Callable[[], bool], direct: Direct
     ) -> None:
         self.routes = routes
         self.environment = environment
         self.ids = RequestIds(environment)
         self.turns = {lane: Turns() for lane in Lane}
         self.conflict_lines = ConflictLines(environment.now)
+        self.leaders = Leaders(routes, environment.now, direct)
         self._lines = retries.Lines()
         self._searcher = Searcher(routes, environment)
         self._next_idle_round_at = -math.inf
@@ -95,6 +98,7 @@ class Sender:
         for turns in self.turns.values():
             turns.reset()
         self.conflict_lines.reset()
+        self.leaders = self.leaders.successor()
 
     def read(
         self,
@@ -103,6 +107,7 @@ class Sender:
         deadline: float,
         pin: ClusterPin | None = None,
         lane: Lane | None = None,
+        shortcut: Shortcut | None = None,
     ) -> Steps[Any]:
         """The pages of one read share a `pin`."""
         size = request.ByteSize()
@@ -110,7 +115,7 @@ class Sender:
         def attempt(address: str, limit: float) -> Steps[Any]:
             def send(cluster: bytes = b"") -> Steps[Any]:
                 timeout = min(limit, self.time_left(deadline))
-                return self._call(address, method, request, timeout, size, cluster=cluster)
+                return self._call(address, method, request, timeout, size, None, cluster, shortcut)
 
             return send() if pin is None else pin.attempt(address, send)
 
@@ -120,14 +125,20 @@ class Sender:
         return outcome
 
     def write(
-        self, method: Method, request: Any, write: PendingWrite, deadline: float, lane: Lane | None = None
+        self,
+        method: Method,
+        request: Any,
+        write: PendingWrite,
+        deadline: float,
+        lane: Lane | None = None,
+        shortcut: Shortcut | None = None,
     ) -> Steps[Any]:
         size = request.ByteSize()
 
         def attempt(address: str, limit: float) -> Steps[Any]:
             while True:
                 timeout = min(limit, self.time_left(deadline))
-                outcome = yield from self._call(address, method, request, timeout, size, write)
+                outcome = yield from self._call(address, method, request, timeout, size, write, b"", shortcut)
                 if not isinstance(outcome, Failure) or not write.maybe_replace_id(outcome):
                     return outcome
 
@@ -338,8 +349,12 @@ class Sender:
 
     def _prepare_retry(self, progress: _Progress, failure: Failure) -> Steps[bool]:
         """Selects the node for the next attempt, and waits. Returns whether there is time for it."""
+        progress.attempted[failure.leader or progress.address] = None
+        if failure.leader and not retries.stays_at_node(failure):
+            progress.address = self.routes.current
+            return self.time_left(progress.deadline) >= retries.ATTEMPT_MIN
+
         progress.attempts += 1
-        progress.attempted[progress.address] = None
         progress.tried_since_wait.add(progress.address)
         has_untried = self.routes.has_untried(progress.tried_since_wait)
         if not retries.stays_at_node(failure):
@@ -411,12 +426,16 @@ class Sender:
         size: int,
         write: PendingWrite | None = None,
         cluster: bytes = b"",
+        shortcut: Shortcut | None = None,
     ) -> Steps[Any]:
         sent = type(request)()
         sent.CopyFrom(request)
         sent.cluster_id = cluster or self.routes.cluster_id(address)
         if write is not None:
             sent.request_id = write.id.bytes
+        if shortcut is not None and (peer := shortcut.take_peer(size, timeout)) is not None:
+            return (yield from shortcut.attempt(peer, method, sent, timeout))
+
         began = self.environment.now()
         outcome = yield Call(address, method, sent, timeout, size > SMALL_BYTES_MAX)
         if isinstance(outcome, Failure):

@@ -5,10 +5,11 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import cast, get_args
 from uuid import UUID
 
 from quorate._rules import arguments
-from quorate.types import Time
+from quorate.types import Direct, Time
 
 _ADDRESS = re.compile(r"(?:https?://)?((?:[A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\]):([0-9]{1,5}))/?")
 
@@ -23,6 +24,7 @@ class Settings:
     token: str | None = field(repr=False)
     token_file: Path | None
     has_streams: bool
+    direct: Direct
 
 
 def settings_of(
@@ -35,6 +37,7 @@ def settings_of(
     stream: bool = True,
     tls_name: str | None = None,
     token_file: str | os.PathLike[str] | None = None,
+    direct: str | None = None,
 ) -> Settings:
     if endpoints is None:
         endpoints = variables.get("QUORATE_ENDPOINTS", "127.0.0.1:7400")
@@ -52,6 +55,10 @@ def settings_of(
         token = variables.get("QUORATE_ACCESS_TOKEN") or None
     if token is not None and tls_dir is None:
         raise arguments.invalid("token", "is only sent with TLS; set tls_dir or QUORATE_TLS_DIR")
+    if direct is None:
+        direct = variables.get("QUORATE_DIRECT") or "auto"
+    if direct not in get_args(Direct):
+        raise arguments.invalid("direct", f"{direct!r} is not auto, on or off; see also QUORATE_DIRECT")
     return Settings(
         endpoints=_endpoints(endpoints, has_tls=tls_dir is not None),
         timeout=arguments.timeout(timeout),
@@ -61,6 +68,7 @@ def settings_of(
         token=None if token is None else _token(token.strip()),
         token_file=None if token_file is None else Path(token_file),
         has_streams=stream,
+        direct=cast(Direct, direct),
     )
 
 

@@ -5,6 +5,7 @@ above see no difference between a request in it and a call.
 """
 
 import math
+from dataclasses import replace
 from enum import Enum, auto
 from itertools import count
 from typing import Any
@@ -17,6 +18,8 @@ from quorate.v1.kv_pb2 import AnswerBatch, NumberedAnswer, RequestBatch
 
 # A request alone shares no message, and as a call it does not pass through other threads.
 CONCURRENT_MIN = 2
+# A stream to a leader costs four more threads, so it opens only when this many requests wait for that node.
+CONCURRENT_DIRECT_MIN = 4
 OPENING_MAX = ATTEMPT_FIRST
 # An idle client then sends no pings, and has no threads.
 IDLE_MAX = 1.0
@@ -62,8 +65,7 @@ class Request:
 
     def as_call(self, now: float) -> Call:
         """The same attempt with the rest of its time."""
-        call = self.call
-        return Call(call.address, call.method, call.request, max(self.began + call.timeout - now, 0))
+        return replace(self.call, timeout=max(self.began + self.call.timeout - now, 0))
 
 
 class RequestStream:
