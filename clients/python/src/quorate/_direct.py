@@ -55,6 +55,8 @@ class Supervisor:
             self._connections.add_direct(peer.address)
             if not self._start(peer.probe(), peer.address, Use.DIRECT):
                 return False
+        if not all(self._start(peer.check(), peer.address, Use.DIRECT) for peer in plan.check):
+            return False
         return plan.refresh is None or self._start(plan.refresh, self._leaders.routes.current, Use.SMALL)
 
     def _start(self, steps: Steps[None], address: str, use: Use) -> bool:
@@ -69,7 +71,7 @@ class Supervisor:
         with closing(steps), suppress(StopIteration):
             while not job.cancelled():
                 effect = steps.send(outcome)
-                assert isinstance(effect, Call), "probes and refreshes only make calls"
+                assert isinstance(effect, Call), "probes, checks and refreshes only make calls"
                 outcome = self._call(effect)
 
     def _call(self, call: Call) -> Any:

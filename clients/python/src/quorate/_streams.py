@@ -29,6 +29,8 @@ _LOG = logging.getLogger("quorate")
 
 # How often a stream checks its time limits. This costs less than a timer for each request.
 TICK = 0.02
+# A client has many streams to leaders. Their requests have more time than this, so they can check less often.
+DIRECT_TICK_MAX = 0.5
 # How long a fork waits for the answers that are on their way.
 FORK_DELAY_MAX = 0.5
 # The threads of a cancelled call end at once, unless a watch shares them.
@@ -196,9 +198,12 @@ class Stream:
             # The callback runs in the thread in which gRPC waits for events.
             call.add_callback(self._note_thread)
             _process.start_thread("quorate-answers", lambda: self._read(call))
-            while not self._has_ended.wait(TICK):
+            pause = TICK
+            while not self._has_ended.wait(pause):
                 with self._changing() as state:
                     state.check_times(self._now())
+                    if self._use is Use.DIRECT:
+                        pause = min(max(state.next_expiry() - self._now(), TICK), DIRECT_TICK_MAX)
         finally:
             call.cancel()
         self._wait_for_threads()

@@ -129,7 +129,8 @@ def test_silent_leader_is_left_before_the_deadline_and_no_write_is_doubled(
         valve.is_silent |= direct["done"] > 20 and (threads == 1 or has_direct_stream())
         return valve.is_silent and direct["failed"]
 
-    # Neither the time limit of the attempt nor a ping may end the wait.
+    # Only the silence may end the wait.
+    monkeypatch.setattr(leaders, "PEER_IDLE_MAX", 2 * PATIENCE)
     monkeypatch.setattr(retries, "attempt_time", lambda *_: PATIENCE)
     monkeypatch.setattr(sender, "ATTEMPT_FIRST", PATIENCE)
     monkeypatch.setattr("quorate._transport._PING_TIMEOUT_MS", PATIENCE * 1000)
@@ -243,7 +244,7 @@ def test_greenlet_leaves_a_silent_leader(cluster, nodes, name):
     import signal
     from quorate._rules import retries
 
-    retries.attempt_time = lambda *_: 3600
+    leaders.PEER_IDLE_MAX, retries.attempt_time = 3600, lambda *_: 3600
     quorate._transport._PING_TIMEOUT_MS = 3_600_000
     db = quorate.connect("{follower.address}", timeout=None)
     write_with_threads(db)

@@ -60,7 +60,8 @@ class Cluster(Script):
         self.connects += [peer.address for peer in plan.connect]
 
         now = self.time
-        for steps in filter(None, [*(peer.probe() for peer in plan.connect), plan.refresh]):
+        work = [peer.probe() for peer in plan.connect] + [peer.check() for peer in plan.check]
+        for steps in filter(None, [*work, plan.refresh]):
             self.run(steps)
             self.time = now
 
@@ -240,11 +241,20 @@ def test_silent_leader_costs_half_a_second_and_the_write_keeps_its_id(busy):
     assert busy.load("h", seconds=2).put("h") == "b"
 
 
-def test_slow_request_waits_while_its_leader_answers_others(busy):
+@pytest.mark.parametrize("others", [["h"], []], ids=["requests", "checks"])
+def test_slow_request_waits_while_its_leader_answers_others(busy, others):
     slow = busy.keys.write([ops.put("h", "v")])
     assert next(slow).address == "b"
-    assert busy.load("h", seconds=1.5).connected == {"b", "c"}
+    assert busy.load(*others, seconds=1.5).connected == {"b", "c"}
     slow.close()
+
+
+def test_wait_for_a_leader_that_answers_only_checks_ends_when_it_is_replaced(busy):
+    stalled = busy.keys.write([ops.put("h", "v")])
+    assert next(stalled).address == "b"
+    busy.load(seconds=1.2).shards[b"h"] = "cab"
+    assert busy.load(seconds=0.5).connected == {"c"}
+    stalled.close()
 
 
 @pytest.mark.parametrize("fault", ["down", "paused", "not_ready", "full", "clusters"])

@@ -10,8 +10,10 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import Any
 
+from google.protobuf.empty_pb2 import Empty
+
 from quorate._rules import retries
-from quorate._rules.effects import GET, STATUS, Call, Method, Steps
+from quorate._rules.effects import GET, HEALTH, STATUS, Call, Method, Steps
 from quorate._rules.failures import RETRY_SOON, Failure
 from quorate._rules.routes import Routes
 from quorate._rules.shard_map import Route, ShardMap
@@ -22,6 +24,8 @@ from quorate.v1.kv_pb2 import READ_KIND_FOLLOWER, ROLE_LEADER, Answered, GetRequ
 TICK = 0.1
 # Half a second. Ticks are counted, so that a pause of the whole process is no silence of a node.
 SILENT_TICKS_MAX = 5
+# A leader with a long queue answers a health check. Repeating its requests would add to its load.
+CHECK_AT_TICK = 3
 # An attempt with less time would leave too little for the own node after such a silence.
 TIMEOUT_MIN = 0.9
 # Leaves time for a slow answer before the last confirmation is too old.
@@ -64,6 +68,17 @@ class Peer:
     phase: PeerPhase = PeerPhase.PROBING
     waiting: set["Shortcut"] = field(default_factory=set)
     silent_ticks: int = 0
+    """Since anything has arrived while requests wait."""
+    unanswered_ticks: int = 0
+    """The same without the answers to health checks."""
+
+    def note_answer(self) -> None:
+        self.silent_ticks = self.unanswered_ticks = 0
+
+    def check(self) -> Steps[None]:
+        outcome = yield Call(self.address, HEALTH, Empty(), retries.ATTEMPT_FIRST, is_direct=True)
+        if not isinstance(outcome, Failure):
+            self.silent_ticks = 0
 
     def probe(self) -> Steps[None]:
         """A reported address may lead anywhere from here."""
@@ -88,6 +103,7 @@ class Plan:
     disconnect: list[str] = field(default_factory=list)
     connect: list[Peer] = field(default_factory=list)
     """Each needs its `probe`."""
+    check: list[Peer] = field(default_factory=list)
     refresh: Steps[None] | None = None
 
 
@@ -144,8 +160,9 @@ class Leaders:
             return None
 
         plan = Plan(self._remove_peers(now), self._add_peers(now))
-        is_needed = self.shards.has_wanted or bool(self.peers)
-        if is_needed and self._is_busy and now >= self._next_refresh_at:
+        plan.check = [peer for peer in self.peers.values() if peer.silent_ticks == CHECK_AT_TICK]
+        is_needed = self.shards.has_wanted or (self._is_busy and bool(self.peers))
+        if is_needed and now >= self._next_refresh_at:
             self._next_refresh_at = math.inf
             plan.refresh = self._refresh(now)
         self._maybe_end_count(now)
@@ -179,15 +196,25 @@ class Leaders:
     def _remove_peers(self, now: float) -> list[str]:
         removed = []
         for peer in list(self.peers.values()):
-            peer.silent_ticks = peer.silent_ticks + 1 if peer.waiting else 0
-            if peer.silent_ticks > SILENT_TICKS_MAX:
-                peer.phase = PeerPhase.LOST
+            self._count_tick(peer)
             has_failed = peer.phase in (PeerPhase.UNUSABLE, PeerPhase.LOST)
             if has_failed:
                 self._pause(peer, now)
             if has_failed or now - peer.used_at >= PEER_IDLE_MAX or peer.cluster != self.shards.cluster:
                 removed.append(self.peers.pop(peer.address).address)
         return removed
+
+    def _count_tick(self, peer: Peer) -> None:
+        if not (waiting := peer.waiting.copy()):
+            peer.note_answer()
+            return
+        peer.silent_ticks += 1
+        peer.unanswered_ticks += 1
+        # A leader that is cut off from its followers still answers checks. The own node knows its successor.
+        is_stalled = peer.unanswered_ticks > SILENT_TICKS_MAX
+        is_replaced = is_stalled and waiting.pop().locate_again() not in (0, peer.node)
+        if is_replaced or peer.silent_ticks > SILENT_TICKS_MAX:
+            peer.phase = PeerPhase.LOST
 
     def _pause(self, peer: Peer, now: float) -> None:
         earlier = 0 if now - peer.opened_at >= STEADY_MIN else self._pauses.get(peer.address, 0)
@@ -256,7 +283,7 @@ class Shortcut:
             peer.waiting.discard(self)
 
         if not isinstance(outcome, Failure):
-            peer.silent_ticks = 0
+            peer.note_answer()
             return outcome
         return self._note_failure(peer, outcome, retries.has_timed_out(self._leaders.now() - began, timeout))
 
@@ -273,9 +300,15 @@ class Shortcut:
         self._doubt_route()
         self._shards.want(answered.shard, self._keyspace, self._key)
 
+    def locate_again(self) -> int:
+        """Asks for a newer route. Returns the leader that is known by now, or 0."""
+        route = self._shards.find(self._keyspace, self._key)
+        self._shards.want(0 if route is None else route.shard, self._keyspace, self._key)
+        return 0 if route is None else route.leader
+
     def _note_failure(self, peer: Peer, failure: Failure, has_timed_out: bool) -> Failure:
         if failure.is_from_node:
-            peer.silent_ticks = 0
+            peer.note_answer()
         # One request can be slow at a node that answers others.
         if failure.reason in _REFUSALS_OF_CLIENT or not (failure.is_from_node or has_timed_out):
             peer.phase = PeerPhase.LOST

@@ -87,8 +87,10 @@ class ShardMap:
             if not isinstance(outcome, Failure):
                 self._confirmation = own, asked_at
                 self._insert(_route_of(outcome.route))
-            elif outcome.reason == "WRONG_CLUSTER" or not outcome.is_from_node:
+            elif outcome.reason == "WRONG_CLUSTER":
                 self._confirmation, self._routes = ("", -math.inf), ([], [])
+                return
+            elif not outcome.is_from_node:
                 return
 
     def _needs_listing(self, keyspace: str) -> bool:

@@ -147,6 +147,12 @@ class RequestStream:
         elif self.phase is Phase.RETIRED and unused >= ENDING_MAX:
             self.end(now, "the node did not end the stream", PAUSE_SHORT)
 
+    def next_expiry(self) -> float:
+        """When the time of the first waiting request ends."""
+        return min(
+            (each.began + each.call.timeout for each in list(self._waiting.values())), default=math.inf
+        )
+
     def retire(self, now: float, pause: float) -> None:
         """Sends nothing more. The first reason decides on the time until the next stream."""
         if self.phase not in (Phase.OPENING, Phase.OPEN):
