@@ -75,6 +75,8 @@ def test_no_connection_gets_more_calls_than_a_proxy_takes():
     address = "127.0.0.1:7400"
     # A channel connects only at its first call.
     connections = Connections(Transport(settings_of({}, address, None, None, None, None)), grpc)
+    assert connections.take(address, Use.DIRECT) is None
+    connections.add_direct(address)
     calls = Counter(connections.take(address, use) for use in Use for _ in range(250))
     for channel in connections.close():
         channel.close()
