@@ -484,6 +484,15 @@ func TestTableKeepsTheNewestOfOverlappingRoutes(t *testing.T) {
 	equal(t, learn(3, "g", "", 4), "1333")
 }
 
+func TestAnswerOfAnotherShardOrReplicaRemovesTheRoute(t *testing.T) {
+	for _, answer := range []answered{{Shard: 1, Replica: 102}, {Shard: 7, Replica: 102}, {Shard: 1, Replica: 7}} {
+		isKept := answer.Shard == 1 && answer.Replica == 102
+		table := shardTable{[]shardRoute{routeOf(1, "", "", 1, 2)}}
+		equal(t, table.observe("k", &answer), isKept)
+		equal(t, table.get("k") != nil, isKept)
+	}
+}
+
 func TestHashIsThatOfTheReference(t *testing.T) {
 	equal(t, sipHash(""), 0x726fdb47dd0e0e31)
 	equal(t, sipHash("\x00\x01\x02\x03\x04\x05\x06\x07\x08\x09\x0a\x0b\x0c\x0d\x0e"), 0xa129ca6149be45e5)
