@@ -2,10 +2,12 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log"
 	"os"
+	"sync"
 	"time"
 
 	"quorate.example/quorate"
@@ -25,6 +27,10 @@ func main() {
 			must(db.GetMany(ctx, []string{key}))
 			fmt.Println("done")
 		}
+	case "writes":
+		for range time.Tick(20 * time.Millisecond) {
+			must(0, putAtOnce(ctx, db, key))
+		}
 	case "lock":
 		if err := db.WithLock(ctx, key, hold, quorate.TTL(ttl)); err != nil {
 			log.Fatal(err)
@@ -34,6 +40,20 @@ func main() {
 	case "changes":
 		printEvents(must(db.Watch(ctx, quorate.Prefix(key))))
 	}
+}
+
+func putAtOnce(ctx context.Context, db *quorate.Client, key string) error {
+	var puts sync.WaitGroup
+	errs := make([]error, 4)
+	for i := range errs {
+		puts.Go(func() {
+			if _, errs[i] = db.Put(ctx, key, []byte("value")); errs[i] == nil {
+				fmt.Println("done")
+			}
+		})
+	}
+	puts.Wait()
+	return cmp.Or(errs...)
 }
 
 func hold(ctx context.Context, _ *quorate.Lock) error {

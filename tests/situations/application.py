@@ -3,10 +3,14 @@
 import asyncio
 import sys
 import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 
 import quorate
 
 PAUSE = 0.5
+WRITE_PAUSE = 0.02
+WRITES_AT_ONCE = 4
 
 
 def run_blocking(
@@ -19,6 +23,12 @@ def run_blocking(
                 db.get(key)
                 print("done")
                 time.sleep(PAUSE)
+        elif task == "writes":
+            with ThreadPoolExecutor(WRITES_AT_ONCE) as threads:
+                while True:
+                    puts = [threads.submit(db.put, key, "value") for _ in range(WRITES_AT_ONCE)]
+                    print_results([put.exception() for put in puts])
+                    time.sleep(WRITE_PAUSE)
         elif task == "lock":
             with db.lock(key, ttl=ttl) as lock:
                 print("held")
@@ -40,6 +50,11 @@ async def run_asyncio(
                 await asyncio.gather(db.get(key), db.put(key, "value"))
                 print("done")
                 await asyncio.sleep(PAUSE)
+        elif task == "writes":
+            while True:
+                puts = [db.put(key, "value") for _ in range(WRITES_AT_ONCE)]
+                print_results(await asyncio.gather(*puts, return_exceptions=True))
+                await asyncio.sleep(WRITE_PAUSE)
         elif task == "lock":
             async with db.lock(key, ttl=ttl):
                 print("held")
@@ -48,6 +63,13 @@ async def run_asyncio(
             async with db.watch(prefix=key, current=task == "mirror") as watch:
                 async for event in watch:
                     print_event(event)
+
+
+def print_results(results: Sequence[object]) -> None:
+    errors = [result for result in results if isinstance(result, BaseException)]
+    print("done\n" * (len(results) - len(errors)), end="")
+    if errors:
+        raise errors[0]
 
 
 def print_event(event: quorate.Event) -> None:

@@ -1,16 +1,18 @@
 """Clusters with TLS, as child processes on a loopback address of their own."""
 
+import http.client
 import itertools
 import json
 import os
 import random
 import shutil
 import signal
+import ssl
 import subprocess
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -31,11 +33,12 @@ class Site:
         # No other program takes the port of a stopped node there.
         self.host = f"127.{random.randint(64, 254)}.{random.randint(0, 255)}.{random.randint(1, 254)}"
         self.node_numbers = itertools.count(1)
-        self._cleanup = cleanup
+        self.cleanup = cleanup
         # The variables of the user could name another cluster.
         self._variables = {name: text for name, text in os.environ.items() if not name.startswith("QUORATE_")}
         self._variables["PYTHONPATH"] = str(CHECKOUT / "clients/python/src")
 
+        directory.mkdir()
         cleanup.callback(shutil.rmtree, directory / "data", ignore_errors=True)
         self.run("cert node node")
 
@@ -56,8 +59,8 @@ class Site:
                 stdout=out,
                 stderr=log,
             )
-        self._cleanup.enter_context(process)
-        self._cleanup.callback(process.kill)
+        self.cleanup.enter_context(process)
+        self.cleanup.callback(process.kill)
         return process
 
     def attempt(self, words: str) -> subprocess.CompletedProcess[str]:
@@ -114,9 +117,26 @@ class Node:
     def freeze(self) -> None:
         self._process.send_signal(signal.SIGSTOP)
 
+    def thaw(self) -> None:
+        self._process.send_signal(signal.SIGCONT)
+
     def kill(self) -> None:
         self._process.kill()
         self._process.wait()
+
+    def write_count(self) -> int:
+        """The writes that the node has answered, by its metrics."""
+        certificates = self._site.directory / "certs/node"
+        tls = ssl.create_default_context(cafile=certificates / "ca.crt")
+        tls.load_cert_chain(certificates / "tls.crt", certificates / "tls.key")
+        tls.check_hostname = False
+        with closing(http.client.HTTPSConnection(self._http_address, context=tls)) as connection:
+            connection.request("GET", "/metrics")
+            lines = connection.getresponse().read().decode().splitlines()
+
+        counters = [line for line in lines if line.startswith("quorate_requests_total{")]
+        assert counters, f"{self.name} has no counter of requests"
+        return sum(int(line.split()[-1]) for line in counters if 'kind="write"' in line)
 
 
 @dataclass(frozen=True)

@@ -5,6 +5,8 @@ A process has only one task, so that no other request helps its client. It exits
 of the library.
 
   requests   puts and gets KEY twice a second, and prints `done` each time
+  writes     puts KEY four times at once, up to 50 times a second, and prints `done` for each put. After an
+             error, it first waits for the other three
   mirror     watches the prefix KEY with its current keys; prints `put KEY`, `delete KEY`, `resolved`, `reset`
   changes    does the same from now on
   lock       holds the lock KEY with the time to live TTL_S, and prints `held`
@@ -25,6 +27,7 @@ from typing import Any
 from clusters import CHECKOUT, Cluster, ClusterState, Site
 
 CLIENTS = ["rust", "python", "asyncio", "go", "command"]
+WRITES_AT_ONCE = 4
 
 
 @dataclass(frozen=True)
@@ -129,6 +132,20 @@ class Writer(Program):
         return state.versions.get(_key_of(self._client, self.task), 0) > state.last_change
 
 
+class BusyWriter(Writer):
+    """Writes often enough for its library to use routes."""
+
+    def __init__(self, site: Site, client: str, application: list[str]) -> None:
+        # The Rust library uses routes at any rate.
+        task = "requests" if client == "rust" else "writes"
+        self.at_once = 1 if client == "rust" else WRITES_AT_ONCE
+        self.key = _key_of(client, task)
+        super().__init__(site, client, task, partial(_command_of, application, client, task))
+
+    def acknowledged(self) -> int:
+        return len(self._lines())
+
+
 class Watch(Program):
     def _prepare(self, cluster: Cluster) -> None:
         self._first_keys = cluster.state().watched() if self.task == "changes" else set()
@@ -211,6 +228,11 @@ def programs_of(site: Site, clients: list[str], rust_application: str) -> list[P
     return programs
 
 
+def busy_writers_of(site: Site, clients: list[str], rust_application: str) -> list[BusyWriter]:
+    libraries = [client for client in clients if client != "command"]
+    return [BusyWriter(site, client, _build(site, client, rust_application)) for client in libraries]
+
+
 def _commands(site: Site) -> list[Program]:
     def command(words: str, settings: Settings) -> list[str]:
         return [
@@ -232,14 +254,16 @@ def _commands(site: Site) -> list[Program]:
 
 
 def _applications(site: Site, client: str, application: list[str]) -> list[Program]:
-    def command(task: str, settings: Settings) -> list[str]:
-        times = [str(settings.timeout_s), str(settings.lock_ttl_s)]
-        return [*application, task, _key_of(client, task), settings.endpoints, "certs", "token", *times]
-
+    command = partial(_command_of, application, client)
     return [
         *(Writer(site, client, task, partial(command, task)) for task in ("requests", "lock")),
         *(Watch(site, client, task, partial(command, task)) for task in ("mirror", "changes")),
     ]
+
+
+def _command_of(application: list[str], client: str, task: str, settings: Settings) -> list[str]:
+    times = [str(settings.timeout_s), str(settings.lock_ttl_s)]
+    return [*application, task, _key_of(client, task), settings.endpoints, "certs", "token", *times]
 
 
 def _build(site: Site, client: str, rust_application: str) -> list[str]:
