@@ -1,6 +1,6 @@
 //! Rolling upgrade: the nodes of a cluster with an earlier release are replaced one by one, while clients
 //! write, run transactions, and shards are split. If the earlier release lacks transactions that scan and
-//! read replicas, they are refused until the last node is upgraded. So are additions with bounds.
+//! read replicas, or additions with bounds, they are refused until the last node is upgraded.
 //! The clients use this library, and the commands of the earlier release work afterwards.
 //! This release restores the backups of the earlier one, which reads or refuses encrypted backups.
 //!
@@ -37,6 +37,7 @@ const THIS_RELEASE: &str = env!("CARGO_PKG_VERSION");
 const BEFORE_0_5: &str = "0.1.0";
 const BEFORE_0_6: [&str; 2] = [BEFORE_0_5, "0.5.0"];
 pub(crate) const BEFORE_0_7: [&str; 3] = [BEFORE_0_5, "0.5.0", "0.6.0"];
+const BEFORE_0_9: [&str; 5] = [BEFORE_0_5, "0.5.0", "0.6.0", "0.7.0", "0.8.0"];
 const BOUNDED_ADDITION: &str = "add bounded 1 --at-most 5";
 const READ_REPLICA_RULE: &str = "rule set copied/ --read-replicas 1:region=eu";
 
@@ -67,7 +68,9 @@ async fn a_cluster_is_upgraded_node_by_node_during_writes() {
             check_scan_refused(&rig).await;
             check_read_replicas_refused(&rig).await;
         }
-        check_bounds_refused(&rig).await;
+        if BEFORE_0_9.contains(&release.as_str()) {
+            check_bounds_refused(&rig).await;
+        }
         run(&rig.endpoints(), "rule set  --spread rack").await;
         let ended = rig.processes.terminate(node, READY).await.unwrap();
         assert_eq!(ended.code(), Some(0), "n{}", node + 1);
