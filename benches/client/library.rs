@@ -60,6 +60,11 @@ pub(super) async fn put(kv: &Kv, key: Bytes, value: Bytes) -> Result<u64, Failed
     version_of(kv.put(key, value, WriteOptions::default()).await?)
 }
 
+pub(super) async fn put_together(kv: &Kv, pairs: Vec<(Bytes, Bytes)>) -> Result<(), Failed> {
+    let puts = pairs.into_iter().map(|(key, value)| Operation::Put { key, value }).collect();
+    version_of(kv.write(Vec::new(), puts, WriteOptions::default()).await?).map(drop)
+}
+
 /// Returns whether the key exists.
 pub(super) async fn get(kv: &Kv, key: Bytes, from_follower: bool) -> Result<bool, Failed> {
     let read = if from_follower { ReadKind::Follower } else { ReadKind::Linearizable };

@@ -155,6 +155,14 @@ impl Client {
         }
     }
 
+    /// Stores several values in one write, with the library if this client uses it.
+    pub(crate) async fn put_together(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<(), Failed> {
+        match &self.transport {
+            Transport::Library(kv) => Box::pin(library::put_together(kv, pairs)).await,
+            Transport::Calls => Box::pin(self.put_all(pairs)).await,
+        }
+    }
+
     /// Stores several values in one request, which is always a call.
     pub(crate) async fn put_all(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<(), Failed> {
         match self.api {

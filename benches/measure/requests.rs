@@ -30,6 +30,8 @@ pub(crate) const TRANSACTION_KEYS: u64 = 10;
 const OBJECT_BYTES: usize = 2 * 1024;
 /// The prefix of keys that only one client changes.
 const OWN: &str = "own/";
+/// The prefix of the entries of an index.
+const INDEX: &str = "index/";
 
 /// One kind of request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -56,6 +58,10 @@ pub(crate) enum Operation {
     TransactionGet,
     /// Like transaction-scan-two, with a batch get instead of the scans
     TransactionGetTwo,
+    /// Stores two adjacent keys in one write, as for the records of one customer
+    Neighbors,
+    /// Stores a record and its entry in an index, whose keys are far apart, in one write
+    Indexed,
 }
 
 impl Operation {
@@ -160,7 +166,9 @@ impl Load {
             | Operation::TransactionScan
             | Operation::TransactionScanTwo
             | Operation::TransactionGet
-            | Operation::TransactionGetTwo => Vec::new(),
+            | Operation::TransactionGetTwo
+            | Operation::Neighbors
+            | Operation::Indexed => Vec::new(),
         }
     }
 
@@ -246,6 +254,15 @@ impl Sender {
         self.random.value(if is_object { OBJECT_BYTES } else { self.load.data.value_bytes })
     }
 
+    /// The key that is written together with the first one.
+    fn second_key(&mut self, first: &Key) -> Key {
+        if self.load.operation == Operation::Indexed {
+            key(INDEX, self.random.below(self.load.data.keys))
+        } else {
+            [first, &b"/total"[..]].concat().into()
+        }
+    }
+
     /// The first key of the next request.
     fn key(&mut self) -> Key {
         let following = if self.load.operation == Operation::Scan { SCAN_KEYS } else { 0 };
@@ -271,6 +288,11 @@ impl Worker for Sender {
             Operation::Put => {
                 let value = self.value();
                 self.connections.clients[node].put(key, value).await.map(drop)
+            }
+            Operation::Neighbors | Operation::Indexed => {
+                let second = self.second_key(&key);
+                let pairs = vec![(key, self.value()), (second, self.value())];
+                self.connections.clients[node].put_together(pairs).await
             }
             Operation::CompareAndSet | Operation::WatchedUpdate | Operation::Transfer => {
                 let value = self.value();

@@ -32,7 +32,7 @@ pub(crate) struct Args {
     #[arg(long, value_delimiter = ',', default_value = "3,6,9", value_parser = clap::value_parser!(u64).range(3..))]
     nodes: Vec<u64>,
     /// Kinds of requests; each gets new clusters. Those for puts are also measured with transfers
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "put,get")]
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "put,get,neighbors,indexed")]
     operations: Vec<Operation>,
     /// The share of a core for each node, in percent. With the default, nine nodes and the clients fit on two cores
     #[arg(long, default_value_t = 15)]
