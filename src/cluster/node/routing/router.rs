@@ -126,7 +126,11 @@ impl Router {
 
     /// The target has failed with this error.
     pub fn refused(&self, target: Target, error: &Error) {
-        self.with_routes(|routes| routes.refused(target, error));
+        self.with_routes(|routes| {
+            if !routes.has_given_up(target, error, self.me.node) {
+                routes.refused(target, error);
+            }
+        });
     }
 
     /// The shard with a key, from this node's replicas or else from its routes. The routes also know of splits that a replica

@@ -177,6 +177,14 @@ impl Routes {
         }
     }
 
+    /// Whether an earlier failure has already moved the route away from the target, and this one says nothing new. Otherwise
+    /// concurrent requests to one slow node would count as failures of all replicas, and drop the route.
+    pub fn has_given_up(&self, target: Target, error: &Error, me: NodeId) -> bool {
+        matches!(error, Error::Unavailable { .. } | Error::Timeout { .. } | Error::Unknown { .. })
+            && self.shards.get(&target.shard).is_some_and(|known| known.failures > 0)
+            && self.target_of(target.shard, me) != Some(target)
+    }
+
     /// The shards whose routes were dropped since the last call, because none of their replicas answered.
     pub fn take_unanswered(&mut self) -> Vec<ShardDescriptor> {
         std::mem::take(&mut self.unanswered).into_values().collect()
@@ -460,6 +468,20 @@ mod tests {
         for error in lost {
             assert_eq!(refuse(&mut routes("1@1[,)"), &error), None);
         }
+    }
+
+    #[test]
+    fn further_timeouts_at_a_former_target_say_nothing_new() {
+        let mut routes = Routes::default();
+        routes.learn(&shard("1@1[,)"), Some(NodeId(1)));
+        let slow = routes.target(b"k", ME).unwrap();
+        let timeout = Error::unavailable("n1", "it does not answer");
+        assert!(!routes.has_given_up(slow, &timeout, ME));
+
+        routes.refused(slow, &timeout);
+        assert!(routes.has_given_up(slow, &timeout, ME));
+        assert!(!routes.has_given_up(routes.target(b"k", ME).unwrap(), &timeout, ME));
+        assert!(!routes.has_given_up(slow, &Error::NotFound { what: "s1".to_owned() }, ME));
     }
 
     #[test]
