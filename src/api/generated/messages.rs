@@ -4253,6 +4253,25 @@ pub struct InspectResponse {
     /// The copies of shards that its leaders are sending. Empty for nodes up to 0.8.0.
     #[prost(message, repeated, tag = "25")]
     pub copies: ::prost::alloc::vec::Vec<CopyProgress>,
+    /// The writes that its 16 busiest leaders have accepted in the last seconds. Empty for nodes up to 0.9.0.
+    #[prost(message, repeated, tag = "26")]
+    pub writes: ::prost::alloc::vec::Vec<WrittenShards>,
+}
+/// The writes that have keys in the same shards. They are estimated from a sample.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WrittenShards {
+    /// The ids of these shards, in the order of their keys; one to four.
+    #[prost(uint64, repeated, tag = "1")]
+    pub shards: ::prost::alloc::vec::Vec<u64>,
+    /// Such writes, per second.
+    #[prost(uint64, tag = "2")]
+    pub per_second: u64,
+    /// The keys of one of them, without those that the caller may not read. Empty for writes to one shard.
+    #[prost(message, repeated, tag = "3")]
+    pub example: ::prost::alloc::vec::Vec<SampledKey>,
+    /// The stored keys at the inner borders of these shards, without those that the caller may not read.
+    #[prost(bytes = "bytes", repeated, tag = "4")]
+    pub borders: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// How far a leader has sent its shard to a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6848,6 +6867,32 @@ pub struct NodeUsage {
     /// For the shards of the report that have any: the bytes of replaced and deleted versions, which a copy includes.
     #[prost(message, repeated, tag = "8")]
     pub old_version_bytes: ::prost::alloc::vec::Vec<CountedBytes>,
+    /// For the shards of the report. Empty for nodes up to 0.9.0.
+    #[prost(message, repeated, tag = "9")]
+    pub requests: ::prost::alloc::vec::Vec<RequestSample>,
+}
+/// Randomly selected reads and writes that the leader of a shard has accepted in the last seconds.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RequestSample {
+    /// The shard id.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// All such requests, per second.
+    #[prost(uint64, tag = "2")]
+    pub per_second: u64,
+    /// The selected ones; at most 64. Empty at low load.
+    #[prost(message, repeated, tag = "3")]
+    pub requests: ::prost::alloc::vec::Vec<request_sample::Request>,
+}
+/// Nested message and enum types in `RequestSample`.
+pub mod request_sample {
+    /// One read or write.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Request {
+        /// One to four of its keys, in ascending order. Those of a write can be in other shards.
+        #[prost(bytes = "bytes", repeated, tag = "1")]
+        pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    }
 }
 /// The processors of a node, in thousandths of a core.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7456,10 +7501,10 @@ pub struct AttemptStateRequest {
 /// changes are finished.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AttemptStateResponse {
-    /// Whether the attempt may still commit.
+    /// Whether its coordinator still works on the attempt. Nodes up to 0.9.0 set this only before the commit.
     #[prost(bool, tag = "1")]
     pub running: bool,
-    /// The timestamp of its commit.
+    /// The timestamp of its commit. 0: none.
     #[prost(fixed64, tag = "2")]
     pub committed: u64,
 }
@@ -7593,6 +7638,9 @@ pub struct HistorySample {
     /// The writes that changed nothing because of a condition.
     #[prost(uint64, tag = "8")]
     pub failed_conditions: u64,
+    /// The writes with keys in several shards that the node has coordinated.
+    #[prost(uint64, tag = "9")]
+    pub crossing_writes: u64,
 }
 /// Nested message and enum types in `HistorySample`.
 pub mod history_sample {

@@ -53,6 +53,7 @@ struct Handles {
     disk_reads: Counter,
     keys_counted: Counter,
     failed_conditions: Counter,
+    crossing_writes: Counter,
     log_lines_dropped: Counter,
 }
 
@@ -95,6 +96,7 @@ static HANDLES: LazyLock<Handles> = LazyLock::new(|| Handles {
     disk_reads: metrics::counter!(SLOW_DISK_READS),
     keys_counted: metrics::counter!(ETCD_KEYS_COUNTED),
     failed_conditions: metrics::counter!(FAILED_CONDITIONS),
+    crossing_writes: metrics::counter!(CROSSING_WRITES),
     log_lines_dropped: metrics::counter!(LOG_LINES_DROPPED),
 });
 
@@ -133,6 +135,12 @@ pub fn request_refused(kind: RequestKind) {
 pub fn condition_failed() {
     let Some(handles) = handles() else { return };
     handles.failed_conditions.increment(1);
+}
+
+/// Records a write with keys in several shards that this node has coordinated.
+pub fn write_crossed() {
+    let Some(handles) = handles() else { return };
+    handles.crossing_writes.increment(1);
 }
 
 /// Records a sync of the log.

@@ -17,6 +17,7 @@ static READS: Counters = Counters::new();
 static WRITES: Counters = Counters::new();
 static REJECTED: AtomicU64 = AtomicU64::new(0);
 static FAILED_CONDITIONS: AtomicU64 = AtomicU64::new(0);
+static CROSSING_WRITES: AtomicU64 = AtomicU64::new(0);
 static WATCHES: AtomicU64 = AtomicU64::new(0);
 
 /// A request of a client in progress. If the client gives it up in the second half of its time, it counts as failed.
@@ -75,6 +76,11 @@ pub fn condition_failed() {
     FAILED_CONDITIONS.fetch_add(1, Relaxed);
 }
 
+/// Counts a write with keys in several shards that this node has coordinated.
+pub fn write_crossed() {
+    CROSSING_WRITES.fetch_add(1, Relaxed);
+}
+
 /// The requests since the last call.
 pub fn take() -> Traffic {
     Traffic {
@@ -82,6 +88,7 @@ pub fn take() -> Traffic {
         writes: WRITES.take(),
         rejected: REJECTED.swap(0, Relaxed),
         failed_conditions: FAILED_CONDITIONS.swap(0, Relaxed),
+        crossing_writes: CROSSING_WRITES.swap(0, Relaxed),
     }
 }
 

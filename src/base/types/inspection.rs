@@ -66,6 +66,28 @@ pub struct Inspection {
     pub budgets: Vec<MemoryBudget>,
     /// The copies of shards that its leaders are sending. Empty for nodes up to 0.8.0.
     pub copies: Vec<CopyProgress>,
+    /// The writes that its busiest leaders have accepted in the last seconds. Empty for nodes up to 0.9.0.
+    pub writes: Vec<WrittenShards>,
+}
+
+/// The writes that have keys in the same shards. They are estimated from a sample.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct WrittenShards {
+    /// In the order of their keys.
+    pub shards: Vec<ShardId>,
+    pub per_second: u64,
+    /// The keys of one such write, without those that the caller may not read. Empty for writes to one shard.
+    pub example: Vec<SampledKey>,
+    /// The stored keys at the inner borders of these shards, without those that the caller may not read.
+    pub borders: Vec<Key>,
+}
+
+impl WrittenShards {
+    /// Writes of which no key is known.
+    pub fn new(shards: Vec<ShardId>, per_second: u64) -> WrittenShards {
+        WrittenShards { shards, per_second, ..WrittenShards::default() }
+    }
 }
 
 /// How far a leader has sent its shard to a replica.

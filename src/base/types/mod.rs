@@ -14,6 +14,7 @@ pub mod number;
 pub mod size;
 pub mod duration;
 pub mod request;
+pub mod request_sample;
 pub mod read;
 pub mod transaction;
 pub mod rule;

@@ -186,6 +186,8 @@ pub const HOT_KEY: &str = "one hot key";
 pub const STAYS_WHOLE: &str = "stays in one shard";
 /// Words in the text of a [`Finding`]: a shard is not split, because one half would soon get all requests.
 pub const SEQUENTIAL_KEYS: &str = "the keys are sequential";
+/// Words in the text of a [`Finding`]: a shard is not split, because its writes have keys that are far apart.
+pub const DISTANT_KEYS: &str = "too many of its writes would cross a new border";
 
 impl Finding {
     /// Removes a sampled key from the text. The leader of placement may run an earlier release, so the key is no field.

@@ -335,6 +335,11 @@ impl Policy {
         Some(bytes.min(self.split_bytes / 2))
     }
 
+    /// Limit of keys for shards to be merged: half of `split_keys`, so that no merge leads to a split.
+    pub fn merge_keys_max(&self) -> u64 {
+        self.split_keys / 2
+    }
+
     /// A shard with fewer operations per second is not split for a busy node, since its halves could be merged with others.
     pub fn split_operations_min(&self) -> u64 {
         2 * self.merge_operations_max()

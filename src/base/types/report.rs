@@ -9,6 +9,7 @@ use crate::types::id::{NodeId, ReplicaId, ShardId};
 use crate::types::key::Key;
 use crate::types::node::Role;
 use crate::types::operator::Step;
+use crate::types::request_sample::RequestSample;
 use crate::types::rule::Labels;
 use crate::types::shard::{Epoch, ShardDescriptor, Size};
 
@@ -115,6 +116,8 @@ pub struct Usage {
     pub broken_links: u32,
     /// For the shards of the report that have any: the bytes of replaced and deleted versions, which a copy includes.
     pub old_version_bytes: BTreeMap<ShardId, u64>,
+    /// For the shards of the report. The sample of a shard with low load is empty. Nodes up to 0.9.0 send none.
+    pub requests: BTreeMap<ShardId, RequestSample>,
 }
 
 /// What placement needs to know about a disk, beyond its size.

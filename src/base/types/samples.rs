@@ -34,6 +34,8 @@ pub struct Traffic {
     pub rejected: u64,
     /// The writes that changed nothing because of a condition. They are not among the failed ones.
     pub failed_conditions: u64,
+    /// The writes with keys in several shards that the node has coordinated, also for clients of other nodes.
+    pub crossing_writes: u64,
 }
 
 impl Traffic {
@@ -44,6 +46,7 @@ impl Traffic {
         }
         self.rejected = self.rejected.saturating_add(other.rejected);
         self.failed_conditions = self.failed_conditions.saturating_add(other.failed_conditions);
+        self.crossing_writes = self.crossing_writes.saturating_add(other.crossing_writes);
     }
 }
 

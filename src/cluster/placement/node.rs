@@ -132,7 +132,7 @@ pub struct NodeView {
     pub apply_percent: u64,
     /// How long it has had a [`Bottleneck`] without interruption.
     pub busy_for: Duration,
-    /// Whether it has reported for less than `split_sustained`, so that its use is not known yet.
+    /// Whether it has reported for less than `split_sustained` since its start, so that its use is not known yet.
     pub is_new: bool,
 }
 
@@ -211,9 +211,15 @@ impl NodeView {
         !self.is_new && !self.is_busy(policy) && self.has_free_processors(policy)
     }
 
-    /// True if their use is unknown.
+    /// False while their use is not known yet. True if the node cannot measure it.
     pub fn has_free_processors(&self, policy: &Policy) -> bool {
-        self.processor_percent.zip(policy.split_processor_percent).is_none_or(|(percent, max)| percent < max)
+        policy.split_processor_percent.is_none_or(|max| self.assumed_processor_percent() < max)
+    }
+
+    /// How busy its processors are. A node that has measured them before its restart counts as fully busy until it does so
+    /// again, and one that cannot measure them as idle.
+    pub fn assumed_processor_percent(&self) -> u64 {
+        self.processor_percent.unwrap_or(if self.processors.is_some() { 100 } else { 0 })
     }
 
     /// The share of its processors that the node itself uses; 0 if unknown.

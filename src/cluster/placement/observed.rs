@@ -8,6 +8,7 @@
 //! at least a fifth of the usual waiting time.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_base::types::node::{Duty, Role};
@@ -93,6 +94,8 @@ impl ObservedState {
                 let old_versions =
                     report.usage.as_ref().and_then(|usage| usage.old_version_bytes.get(&led.shard));
                 history.old_version_bytes = old_versions.copied().unwrap_or(0);
+                let requests = report.usage.as_ref().and_then(|usage| usage.requests.get(&led.shard));
+                history.requests.latest = requests.cloned().map(Arc::new);
                 history.record_work(led, report.usage.as_ref(), now);
             }
         }
@@ -197,6 +200,7 @@ impl ObservedState {
             history.record_members(shard, now);
             history.record_load(shard.epoch.bounds, policy, now);
             history.record_sample(policy, now);
+            history.requests.update(&shard.range, policy, now);
         }
         for shard in state.shards().chain(self.placement.as_ref()) {
             let operator = state.operator(shard.id).filter(|_| !state.is_paused());
@@ -278,6 +282,9 @@ impl ObservedState {
             shard.measured_for = current.map(|average| ago(average.began));
             shard.earlier_sample = history.earlier_sample.clone();
             shard.sample = report.sample.clone();
+            shard.requests = history.requests.latest.clone();
+            shard.earlier_requests = history.requests.earlier.clone();
+            shard.crossing_for = history.requests.crossing_since.map_or(Duration::ZERO, ago);
         }
         if let Some(report) = self.shard(descriptor.id, now) {
             shard.leader = Some(report.leader);

@@ -1,14 +1,16 @@
 //! Values that placement's leader derives from the reports of one node or shard over time. Pure.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_base::types::policy::Policy;
 use quorate_base::types::report::{
     DiskState, Load, NodeReport, ProcessorUse, Report, ShardReport, Usage, Work,
 };
+use quorate_base::types::request_sample::RequestSample;
 use quorate_base::types::shard::ShardDescriptor;
-use quorate_base::types::{Key, NodeId, ReplicaId};
+use quorate_base::types::{Key, KeyRange, NodeId, ReplicaId};
 
 use crate::placement::average::MovingAverage;
 
@@ -25,6 +27,8 @@ pub(super) const LEADER_REPORT_AGE_MAX: Duration = Duration::from_secs(5);
 const CLOCKS_KEPT: usize = 7;
 /// Fewer reports say nothing: a node that was paused first sends those that it had prepared before.
 const CLOCKS_MIN: usize = 3;
+/// A shard whose sampled keys belong to crossing writes less often than this has no reason to be merged for them.
+const CROSSING_PERCENT_MIN: usize = 10;
 
 /// The reports of one node.
 #[derive(Debug, Default)]
@@ -35,7 +39,7 @@ pub(super) struct NodeHistory {
     pub(super) apply_percent: u64,
     pub(super) disk: DiskState,
     pub(super) broken_links: u32,
-    /// When its first report arrived.
+    /// When its first report arrived, or the first one after a restart.
     pub(super) began: Duration,
     pub(super) busy_since: Option<Duration>,
     /// When it was last slow.
@@ -52,6 +56,10 @@ impl NodeHistory {
     }
 
     pub(super) fn record(&mut self, report: &Report, received_at: Duration) {
+        // A node measures its processors only from its second report on.
+        if self.report.processor_percent.is_some() && report.node.processor_percent.is_none() {
+            self.began = received_at;
+        }
         self.report = report.node.clone();
         self.received_at = received_at;
         // A node that has just started has no measurement yet, but probably the same size.
@@ -88,6 +96,7 @@ pub(super) struct ShardHistory {
     pub(super) earlier_sample: Vec<Key>,
     /// The sample that replaces that one, and when it was reported.
     next_sample: Option<(Vec<Key>, Duration)>,
+    pub(super) requests: RequestHistory,
     pub(super) busy_since: Option<Duration>,
     pub(super) quiet_since: Option<Duration>,
     /// The epoch of the range for which the load is recorded.
@@ -179,6 +188,38 @@ impl ShardHistory {
         average.reads.add_rate(work.reads, interval);
         average.writes.add_rate(work.writes, interval);
         average.updated = now;
+    }
+}
+
+/// The samples of whole requests of one shard. They stay valid after a split or a merge, since they have all keys.
+#[derive(Debug, Default)]
+pub(super) struct RequestHistory {
+    pub(super) latest: Option<Arc<RequestSample>>,
+    pub(super) earlier: Option<Arc<RequestSample>>,
+    /// The sample that replaces `earlier`, and when it was the latest.
+    next: Option<(Option<Arc<RequestSample>>, Duration)>,
+    /// Since when many requests have keys outside of the shard.
+    pub(super) crossing_since: Option<Duration>,
+}
+
+impl RequestHistory {
+    /// Keeps the latest sample until it is old enough for a comparison, and looks at its crossing writes.
+    pub(super) fn update(&mut self, range: &KeyRange, policy: &Policy, now: Duration) {
+        if let Some((aged, _)) = self.next.take_if(|(_, at)| now >= *at + policy.split_sustained) {
+            self.earlier = aged;
+        }
+        self.next.get_or_insert_with(|| (self.latest.clone(), now));
+
+        // A new leader has few requests at first, which is no interruption.
+        let Some(sample) = self.latest.as_ref().filter(|it| it.requests.len() >= policy.split_samples_min)
+        else {
+            return;
+        };
+        let crosses = |keys: &&Vec<Key>| keys.len() > 1 && !keys.iter().all(|key| range.contains(key));
+        let crossing_keys: usize = sample.requests.iter().filter(crosses).map(Vec::len).sum();
+        let all_keys: usize = sample.requests.iter().map(Vec::len).sum();
+        let is_crossing = 100 * crossing_keys >= CROSSING_PERCENT_MIN * all_keys;
+        self.crossing_since = is_crossing.then(|| self.crossing_since.unwrap_or(now));
     }
 }
 

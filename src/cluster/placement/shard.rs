@@ -1,10 +1,12 @@
 //! The state of one shard as placement observes it, from its leader's latest report. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_base::types::policy::Policy;
 use quorate_base::types::report::{Load, Work};
+use quorate_base::types::request_sample::RequestSample;
 use quorate_base::types::shard::{Replica, ShardDescriptor};
 use quorate_base::types::{Key, NodeId, ReplicaId, ShardId};
 
@@ -55,6 +57,12 @@ pub struct ShardView {
     pub sample: Vec<Key>,
     /// The sample of at least `split_sustained` ago. Empty if there was none.
     pub earlier_sample: Vec<Key>,
+    /// A sample of whole requests. `None` if its leader does not send one.
+    pub requests: Option<Arc<RequestSample>>,
+    /// That sample as it was at least `split_sustained` ago.
+    pub earlier_requests: Option<Arc<RequestSample>>,
+    /// How long a notable share of these requests has had keys in other shards, without interruption.
+    pub crossing_for: Duration,
 }
 
 impl ShardView {
@@ -80,6 +88,9 @@ impl ShardView {
             rejected_by: BTreeSet::new(),
             sample: Vec::new(),
             earlier_sample: Vec::new(),
+            requests: None,
+            earlier_requests: None,
+            crossing_for: Duration::ZERO,
         }
     }
 

@@ -142,6 +142,14 @@ impl View {
         }
     }
 
+    /// The shards by their first key. If two have the same first key, the newer bounds win: the other shard has
+    /// not been reported again yet.
+    pub fn shards_by_start(&self) -> BTreeMap<&Key, &ShardView> {
+        let mut shards: Vec<&ShardView> = self.shards.values().collect();
+        shards.sort_by_key(|shard| shard.descriptor.epoch.bounds);
+        shards.into_iter().map(|shard| (&shard.descriptor.range.start, shard)).collect()
+    }
+
     /// Placement's group and all shards.
     pub fn groups(&self) -> impl Iterator<Item = &ShardView> {
         self.placement.iter().chain(self.shards.values())

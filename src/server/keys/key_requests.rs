@@ -304,6 +304,7 @@ async fn answer_here(
                 for growth in host.growth(replica, write) {
                     check_growth(host, growth, until).boxed().await?;
                 }
+                replica.load_counter().sample_write(write);
             }
 
             // Before a coordinator takes the write, since delayed writes could occupy them all.

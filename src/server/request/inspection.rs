@@ -3,6 +3,7 @@
 //! Nodes exchange stored keys. The node of the caller removes those that the caller may not read, and translates the others.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_api::error::Result;
@@ -13,10 +14,13 @@ use quorate_base::env::tasks::offload;
 use quorate_base::injected::is_injected;
 use quorate_base::telemetry::control_groups::{ControlGroups, read_file};
 use quorate_base::telemetry::latest;
-use quorate_base::types::inspection::{Inspection, InspectionQuery, KeySample, NodeTotals, SampledKey};
+use quorate_base::types::inspection::{
+    Inspection, InspectionQuery, KeySample, NodeTotals, SampledKey, WrittenShards,
+};
 use quorate_base::types::keyspace::{Definition, Layout};
 use quorate_base::types::node::DiskSpace;
 use quorate_base::types::rights::{KeyAccess, Rights};
+use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{Key, ShardId, Timestamp};
 use quorate_cluster::node::replicas::replica::Replica;
 use quorate_cluster::raft::{Group, times_deposed};
@@ -41,7 +45,11 @@ pub(crate) async fn inspect(host: &Host, query: InspectionQuery, context: Contex
     let keyspaces = if context.is_forwarded { Vec::new() } else { host.cluster.keyspaces.list() };
     let samples = inspection.shards.iter_mut().map(|(_, sample)| sample);
     for sample in samples.chain([&mut inspection.failed_conditions]) {
-        keep_visible(sample, &context.subject.rights, &keyspaces);
+        keep_visible(&mut sample.keys, &context.subject.rights, &keyspaces);
+    }
+    for writes in &mut inspection.writes {
+        keep_visible(&mut writes.example, &context.subject.rights, &keyspaces);
+        writes.borders.retain(|key| is_readable(key, &context.subject.rights));
     }
     Ok(inspection)
 }
@@ -65,7 +73,10 @@ async fn inspect_here(host: &Host, shard: Option<ShardId>) -> Inspection {
     inspection.times_deposed =
         times_deposed(host.replicas.registry.groups().iter().flat_map(Group::deposition_ages).collect());
     inspection.copies = replicas.iter().flat_map(|replica| replica.group().copies()).collect();
-    inspection.shards = busiest(replicas, shard);
+    let replicas = busiest_first(replicas);
+    inspection.shards = key_samples(&replicas, shard);
+    let led = replicas.iter().filter(|replica| replica.leads()).take(SHARDS_MAX);
+    inspection.writes = led.flat_map(|replica| written_shards(host, replica)).collect();
     inspection.failed_conditions = host.diagnostics.conditions.failed().recent();
     inspection.slowed_callers = host.admission.fair_use.slowed_callers();
     inspection.budgets = host.report_budgets();
@@ -94,11 +105,15 @@ fn history_held(replica: &Replica) -> Option<Duration> {
     Some(Duration::from_millis(now.wall_ms().saturating_sub(oldest.wall_ms())))
 }
 
-fn busiest(mut replicas: Vec<Replica>, only: Option<ShardId>) -> Vec<(ShardId, KeySample)> {
-    let id = |replica: &Replica| replica.group().id().as_shard();
-    replicas.retain(|replica| only.is_none_or(|shard| shard == id(replica)));
+fn busiest_first(mut replicas: Vec<Replica>) -> Vec<Replica> {
     replicas.sort_by_cached_key(|replica| Reverse(replica.load_counter().recent_load().operations));
-    let samples = replicas.iter().take(SHARDS_MAX).map(|replica| {
+    replicas
+}
+
+fn key_samples(replicas: &[Replica], only: Option<ShardId>) -> Vec<(ShardId, KeySample)> {
+    let id = |replica: &Replica| replica.group().id().as_shard();
+    let wanted = replicas.iter().filter(|replica| only.is_none_or(|shard| shard == id(replica)));
+    let samples = wanted.take(SHARDS_MAX).map(|replica| {
         let (mut sample, range) = (replica.load_counter().recent(), replica.reader().descriptor().range);
         // The shard may have been split since.
         sample.keys.retain(|sampled| range.contains(&sampled.key));
@@ -107,11 +122,37 @@ fn busiest(mut replicas: Vec<Replica>, only: Option<ShardId>) -> Vec<(ShardId, K
     samples.filter(|(_, sample)| sample.size > 0).collect()
 }
 
-fn keep_visible(sample: &mut KeySample, rights: &Rights, keyspaces: &[Definition]) {
-    let stored = std::mem::take(&mut sample.keys).into_iter().map(|sampled| sampled.key);
-    let readable =
-        stored.filter(|key| rights.has_key(KeyAccess::Read, key) || is_injected("sample-not-filtered"));
-    sample.keys = readable.filter_map(|key| as_written(key, keyspaces)).collect();
+/// The sampled writes of a leader, by the shards of their keys.
+fn written_shards(host: &Host, replica: &Replica) -> Vec<WrittenShards> {
+    let sample = replica.load_counter().recent_writes();
+    let mut by_shards: BTreeMap<Vec<ShardId>, (usize, WrittenShards)> = BTreeMap::new();
+    for keys in &sample.requests {
+        let mut shards: Vec<_> = keys.iter().filter_map(|key| host.cluster.locate_shard(key)).collect();
+        shards.dedup_by_key(|shard| shard.id);
+
+        let ids: Vec<ShardId> = shards.iter().map(|shard| shard.id).collect();
+        let (count, writes) = by_shards.entry(ids.clone()).or_insert_with(|| (0, WrittenShards::new(ids, 0)));
+        *count += 1;
+        writes.per_second = (*count as f64 * sample.rate_of_each()).round() as u64;
+        if *count == 1 && shards.len() > 1 {
+            writes.example = keys.iter().map(|key| SampledKey::new(None, key.clone())).collect();
+            let around =
+                |pair: &[ShardDescriptor]| [pair[0].range.end.clone(), Some(pair[1].range.start.clone())];
+            writes.borders = shards.windows(2).flat_map(around).flatten().collect();
+            writes.borders.dedup();
+        }
+    }
+    by_shards.into_values().map(|(_, writes)| writes).collect()
+}
+
+fn keep_visible(keys: &mut Vec<SampledKey>, rights: &Rights, keyspaces: &[Definition]) {
+    let stored = std::mem::take(keys).into_iter().map(|sampled| sampled.key);
+    *keys =
+        stored.filter(|key| is_readable(key, rights)).filter_map(|key| as_written(key, keyspaces)).collect();
+}
+
+fn is_readable(stored: &Key, rights: &Rights) -> bool {
+    rights.has_key(KeyAccess::Read, stored) || is_injected("sample-not-filtered")
 }
 
 /// `None` for a key that no user has written, such as the start of a bucket.

@@ -2,6 +2,7 @@
 //! setting.
 
 use std::fmt::Write as _;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::placement::plan::Finding;
@@ -9,6 +10,7 @@ use quorate::placement::{NodeView, ShardView, explain};
 use quorate::types::keyspace::{Buckets, Keyspace, Layout};
 use quorate::types::node::{Duty, Role};
 use quorate::types::report::ProcessorUse;
+use quorate::types::request_sample::RequestSample;
 use quorate::types::rule::{Label, Rule};
 use quorate::types::shard::{Epoch, Replica, ShardDescriptor};
 use quorate::types::{Key, KeyRange, NodeId, ReplicaId, ReplicaKind, ShardId};
@@ -212,6 +214,17 @@ fn sampled(word: &str) -> impl Iterator<Item = Key> {
     std::iter::repeat_n(key, number(count) as usize)
 }
 
+/// `am5,b3`: five writes of the keys a and m, and three requests for b. Each stands for ten per second.
+fn requests(words: &str) -> Arc<RequestSample> {
+    let requests = words.split_terminator(',').flat_map(|word| {
+        let (letters, count) = word.split_at(word.find(|letter: char| letter.is_ascii_digit()).unwrap());
+        let keys: Vec<Key> = letters.bytes().map(|letter| vec![letter].into()).collect();
+        std::iter::repeat_n(keys, number(count) as usize)
+    });
+    let requests: Vec<Vec<Key>> = requests.collect();
+    Arc::new(RequestSample { per_second: 10 * requests.len() as u64, requests })
+}
+
 /// `a replicas:5 require:region=eu`: a rule for keys that begin with a. `*` stands for all keys.
 fn rule(words: &[&str]) -> Rule {
     let prefix = words[0].trim_matches('*');
@@ -326,6 +339,13 @@ fn draw_shard(words: &[&str]) -> ShardView {
                 shard.earlier_sample = shard.sample.clone();
             }
             Some(("earlier", value)) => shard.earlier_sample = value.split(',').flat_map(sampled).collect(),
+            Some(("requests", value)) => {
+                shard.requests = Some(requests(value));
+                shard.earlier_requests = shard.requests.clone();
+            }
+            Some(("earlier-requests", "no")) => shard.earlier_requests = None,
+            Some(("earlier-requests", value)) => shard.earlier_requests = Some(requests(value)),
+            Some(("crossing", value)) => shard.crossing_for = time(value),
             Some(("writes", percent)) => set_work(&mut shard, number(percent)),
             Some(("measured", "no")) => shard.measured_for = None,
             Some(("lag", value)) => {

@@ -20,6 +20,7 @@ use quorate::types::placement::PlacementCommand;
 use quorate::types::report::{
     DiskState, Load, NodeReport, ProcessorUse, Report, ShardReport, ShardStep, Usage, Work,
 };
+use quorate::types::request_sample::RequestSample;
 use quorate::types::rule::{Label, Rule};
 use quorate::types::shard::{Epoch, Replica, ShardDescriptor, Size};
 use quorate::types::{Incarnation, Key, KeyRange, NodeId, ReplicaId, ShardId, Timestamp};
@@ -85,6 +86,11 @@ pub fn report() -> Report {
         counted_bytes: [(shard().id, 7)].into(),
         usage: Some(Usage {
             broken_links: 2,
+            requests: [(
+                ShardId(7),
+                RequestSample { per_second: 8, requests: vec![vec!["a".into(), "z".into()]] },
+            )]
+            .into(),
             old_version_bytes: [(ShardId(7), 9)].into(),
             processors: Some(ProcessorUse {
                 allowed_millicores: 3,

@@ -16,7 +16,13 @@ pub(super) fn response() -> InternalResponse {
     let sample = Sample {
         node: NodeId(2),
         end_ms: 40_000,
-        traffic: Traffic { reads: answers(20, 1), writes: answers(30, 2), rejected: 3, failed_conditions: 4 },
+        traffic: Traffic {
+            reads: answers(20, 1),
+            writes: answers(30, 2),
+            rejected: 3,
+            failed_conditions: 4,
+            crossing_writes: 5,
+        },
         loads: vec![(ShardId(5), Load { operations: 4, bytes: 50 })],
         newest_shard: ShardId(9),
     };

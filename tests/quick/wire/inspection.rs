@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate::types::inspection::{
-    DiskParts, Inspection, InspectionQuery, KeySample, MemoryBudget, SampledKey, SlowedCaller,
+    DiskParts, Inspection, InspectionQuery, KeySample, MemoryBudget, SampledKey, SlowedCaller, WrittenShards,
 };
 use quorate::types::report::{Load, NodeReport};
 use quorate::types::token_ends::ExpiringToken;
@@ -37,5 +37,9 @@ pub fn inspection() -> Inspection {
     let mut budget = MemoryBudget::new("requests", 22, 23);
     (budget.waited, budget.refused, all.totals.closed_readers) = (24, 25, 26);
     all.budgets = vec![budget];
+    let mut writes = WrittenShards::new(vec![ShardId(5), ShardId(6)], 27);
+    writes.example = keys;
+    writes.borders = vec!["b".into()];
+    all.writes = vec![writes];
     all
 }

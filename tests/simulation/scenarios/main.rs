@@ -4,6 +4,7 @@
 
 use quorate_simulation as simulation;
 
+mod borders;
 mod calm;
 mod contention;
 mod etcd_leases;

@@ -79,6 +79,7 @@ fn encode_sample(sample: &Sample) -> v1::HistorySample {
         writes: Some(encode_answers(&sample.traffic.writes)),
         rejected: sample.traffic.rejected,
         failed_conditions: sample.traffic.failed_conditions,
+        crossing_writes: sample.traffic.crossing_writes,
         loads: sample.loads.iter().map(load_out).collect(),
         newest_shard: sample.newest_shard.0,
     }
@@ -96,6 +97,7 @@ fn decode_sample(message: v1::HistorySample) -> Result<Sample> {
             writes,
             rejected: message.rejected,
             failed_conditions: message.failed_conditions,
+            crossing_writes: message.crossing_writes,
         },
         loads: message.loads.into_iter().map(load_of).collect(),
         newest_shard: ShardId(message.newest_shard),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_base::types::inspection::{
     CopyProgress, DiskParts, Inspection, InspectionQuery, KeySample, MemoryBudget, NodeTotals, SampledKey,
-    SlowedCaller,
+    SlowedCaller, WrittenShards,
 };
 use quorate_base::types::report::Load;
 use quorate_base::types::token_ends::ExpiringToken;
@@ -63,6 +63,7 @@ pub fn inspection_out(inspection: Inspection) -> v1::InspectResponse {
         budgets: inspection.budgets.into_iter().map(encode_budget).collect(),
         closed_readers: inspection.totals.closed_readers,
         copies: inspection.copies.into_iter().map(encode_copy).collect(),
+        writes: inspection.writes.into_iter().map(encode_writes).collect(),
     }
 }
 
@@ -89,7 +90,25 @@ pub fn inspection_of(message: v1::InspectResponse) -> Result<Inspection> {
     inspection.slowed_callers = message.slowed_callers.into_iter().map(decode_caller).collect();
     inspection.budgets = message.budgets.into_iter().map(decode_budget).collect();
     inspection.copies = message.copies.into_iter().map(decode_copy).collect();
+    inspection.writes = message.writes.into_iter().map(decode_writes).collect();
     Ok(inspection)
+}
+
+fn encode_writes(writes: WrittenShards) -> v1::WrittenShards {
+    v1::WrittenShards {
+        shards: writes.shards.into_iter().map(|shard| shard.0).collect(),
+        per_second: writes.per_second,
+        example: writes.example.into_iter().map(encode_key).collect(),
+        borders: writes.borders,
+    }
+}
+
+fn decode_writes(message: v1::WrittenShards) -> WrittenShards {
+    let mut writes =
+        WrittenShards::new(message.shards.into_iter().map(ShardId).collect(), message.per_second);
+    writes.example = message.example.into_iter().map(decode_key).collect();
+    writes.borders = message.borders;
+    writes
 }
 
 fn encode_copy(copy: CopyProgress) -> v1::CopyProgress {
@@ -167,13 +186,12 @@ fn decode_caller(message: v1::SlowedCaller) -> SlowedCaller {
 }
 
 fn encode_sample(sample: KeySample) -> v1::KeySample {
-    let key_out = |it: SampledKey| v1::SampledKey { keyspace: it.keyspace.unwrap_or_default(), key: it.key };
     v1::KeySample {
         shard: 0,
         operations: sample.load.operations,
         bytes: sample.load.bytes,
         size: sample.size,
-        keys: sample.keys.into_iter().map(key_out).collect(),
+        keys: sample.keys.into_iter().map(encode_key).collect(),
     }
 }
 
@@ -181,8 +199,14 @@ fn decode_sample(message: v1::KeySample) -> Result<KeySample> {
     if message.keys.len() > message.size as usize {
         return Err(Error::invalid("size", "must count all keys of the sample"));
     }
-    let key_of =
-        |it: v1::SampledKey| SampledKey::new(Some(it.keyspace).filter(|name| !name.is_empty()), it.key);
     let load = Load { operations: message.operations, bytes: message.bytes };
-    Ok(KeySample::new(load, message.size, message.keys.into_iter().map(key_of).collect()))
+    Ok(KeySample::new(load, message.size, message.keys.into_iter().map(decode_key).collect()))
+}
+
+fn encode_key(key: SampledKey) -> v1::SampledKey {
+    v1::SampledKey { keyspace: key.keyspace.unwrap_or_default(), key: key.key }
+}
+
+fn decode_key(message: v1::SampledKey) -> SampledKey {
+    SampledKey::new(Some(message.keyspace).filter(|name| !name.is_empty()), message.key)
 }

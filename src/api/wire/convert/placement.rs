@@ -9,6 +9,7 @@ use quorate_base::types::operator::{SplitPoint, Step};
 use quorate_base::types::overview::Arrangement;
 use quorate_base::types::placement::{Changes, PlacementAnswer, PlacementCommand, ReportReply};
 use quorate_base::types::report::{DiskState, Load, ProcessorUse, Report, ShardStep, Usage, Work};
+use quorate_base::types::request_sample::{REQUEST_KEYS_MAX, RequestSample};
 use quorate_base::types::shard::{Epoch, ShardDescriptor};
 use quorate_base::types::{ClusterId, Incarnation, Key, NodeId, ShardId};
 
@@ -163,7 +164,7 @@ pub fn report_of(request: v1::ReportRequest) -> Result<Report> {
         since: request.since,
         node: decode_node_report(required("node", request.node)?)?,
         led: led.collect::<Result<_>>()?,
-        usage: request.usage.map(decode_node_usage),
+        usage: request.usage.map(decode_node_usage).transpose()?,
         counted_bytes: request.counted_bytes.iter().map(|it| (ShardId(it.shard), it.bytes)).collect(),
     })
 }
@@ -186,6 +187,7 @@ fn encode_node_usage(usage: Usage) -> v1::NodeUsage {
     v1::NodeUsage {
         broken_links: usage.broken_links,
         old_version_bytes: old_versions.collect(),
+        requests: usage.requests.into_iter().map(encode_requests).collect(),
         spare_disk_bytes: usage.disk.spare_bytes,
         needs_disk_relief: usage.disk.needs_relief,
         is_rewriting: usage.disk.is_rewriting,
@@ -195,7 +197,7 @@ fn encode_node_usage(usage: Usage) -> v1::NodeUsage {
     }
 }
 
-fn decode_node_usage(usage: v1::NodeUsage) -> Usage {
+fn decode_node_usage(usage: v1::NodeUsage) -> Result<Usage> {
     let processors = usage.processors.map(|it| ProcessorUse {
         allowed_millicores: it.allowed_millicores,
         available_millicores: it.available_millicores,
@@ -211,14 +213,31 @@ fn decode_node_usage(usage: v1::NodeUsage) -> Usage {
         needs_relief: usage.needs_disk_relief,
         is_rewriting: usage.is_rewriting,
     };
-    Usage {
+    Ok(Usage {
         disk,
         processors,
         apply_percent: usage.apply_percent,
         work: work.collect(),
         broken_links: usage.broken_links,
         old_version_bytes: usage.old_version_bytes.iter().map(|it| (ShardId(it.shard), it.bytes)).collect(),
+        requests: usage.requests.into_iter().map(decode_requests).collect::<Result<_>>()?,
+    })
+}
+
+fn encode_requests((shard, sample): (ShardId, RequestSample)) -> v1::RequestSample {
+    let requests = sample.requests.into_iter().map(|keys| v1::request_sample::Request { keys });
+    v1::RequestSample { shard: shard.0, per_second: sample.per_second, requests: requests.collect() }
+}
+
+fn decode_requests(message: v1::RequestSample) -> Result<(ShardId, RequestSample)> {
+    let requests: Vec<_> = message.requests.into_iter().map(|request| request.keys).collect();
+    for keys in &requests {
+        if !(1..=REQUEST_KEYS_MAX).contains(&keys.len()) || !keys.is_sorted() {
+            return Err(Error::invalid("requests", "must have one to four keys each, in ascending order"));
+        }
+        keys.iter().try_for_each(|key| check_bound("requests", key))?;
     }
+    Ok((ShardId(message.shard), RequestSample { per_second: message.per_second, requests }))
 }
 
 pub fn report_reply_out(orders: ReportReply) -> v1::ReportResponse {

@@ -38,6 +38,7 @@ pub(super) const SCRUB_AGE: &str = "quorate_scrub_age_seconds";
 pub(super) const FREE_SPACE: &str = "quorate_free_space_bytes";
 pub(super) const DISK_USED: &str = "quorate_disk_used_bytes";
 pub(super) const FAILED_CONDITIONS: &str = "quorate_failed_conditions_total";
+pub(super) const CROSSING_WRITES: &str = "quorate_crossing_writes_total";
 pub(super) const CONNECTIONS: &str = "quorate_connections";
 pub(super) const CONNECTIONS_REFUSED: &str = "quorate_connections_refused_total";
 pub(super) const CALLS_REFUSED: &str = "quorate_calls_refused_total";
@@ -269,6 +270,12 @@ pub(super) const DECLARED: &[Declared] = &[
         Unit::Count,
         "Writes of this node's clients that changed nothing because of a condition, and transactions of etcd clients whose \
          comparisons failed.",
+    ),
+    Declared(
+        CROSSING_WRITES,
+        Kind::Counter,
+        Unit::Count,
+        "Writes with keys in several shards that this node has coordinated. Each costs about three times as much as in one shard.",
     ),
     Declared(CONNECTIONS, Kind::Gauge, Unit::Count, "Open connections, by port."),
     Declared(

@@ -5,16 +5,17 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use quorate_base::types::ShardId;
 use quorate_base::types::report::{Load, ShardReport, Work};
+use quorate_base::types::request_sample::RequestSample;
+use quorate_base::types::{Key, ShardId};
 
 use crate::node::replicas::load_counter::LoadCounter;
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::replica::Replica;
 use crate::placement::average::MovingAverage;
 
-/// Bytes of key samples in the reports of one round. Further shards are reported without a sample.
-const SAMPLE_BYTES_MAX: usize = 1024 * 1024;
+/// Bytes of key samples in the reports of one round. Further shards are reported without samples.
+const SAMPLE_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Shards with fewer operations per second are reported without a key sample.
 const SAMPLED_FROM: u64 = 20;
 /// The time over which rates are measured.
@@ -32,21 +33,15 @@ struct LedShard {
     rates: Rates,
     bounds: u64,
     old_version_bytes: u64,
+    /// `None` if the reports of this round have no room for it.
+    requests: Option<RequestSample>,
 }
 
 impl LedShards {
     /// Reports the state of all led shards. Drops the others.
     pub(super) fn update(&mut self, led: &[Replica], now: Instant) -> Vec<ShardReport> {
         let mut bytes_left = SAMPLE_BYTES_MAX;
-        let reports = led.iter().map(|replica| {
-            let mut report = self.report(replica, now);
-            let bytes: usize = report.sample.iter().map(|key| key.len() + 8).sum();
-            match bytes_left.checked_sub(bytes) {
-                Some(left) => bytes_left = left,
-                None => report.sample.clear(),
-            }
-            report
-        });
+        let reports = led.iter().map(|replica| self.report(replica, now, &mut bytes_left));
         let reports: Vec<ShardReport> = reports.collect();
         let ids: BTreeSet<ShardId> = reports.iter().map(|report| report.shard).collect();
         self.0.retain(|id, _| ids.contains(id));
@@ -69,7 +64,14 @@ impl LedShards {
         all.filter(|(_, bytes)| *bytes > 0).collect()
     }
 
-    fn report(&mut self, replica: &Replica, now: Instant) -> ShardReport {
+    /// Takes the samples of requests of these shards.
+    pub(super) fn take_requests(&mut self, reports: &[ShardReport]) -> BTreeMap<ShardId, RequestSample> {
+        let take =
+            |report: &ShardReport| Some((report.shard, self.0.get_mut(&report.shard)?.requests.take()?));
+        reports.iter().filter_map(take).collect()
+    }
+
+    fn report(&mut self, replica: &Replica, now: Instant, sample_bytes_left: &mut usize) -> ShardReport {
         let row = replica.reader().row();
         let shard = row.descriptor.id;
         // The leader of the parent also leads the new shard, whose load has been on this node for as long.
@@ -81,12 +83,16 @@ impl LedShards {
             rates: Rates::begin(replica.load_counter(), now),
             bounds,
             old_version_bytes: 0,
+            requests: None,
         });
         lead.old_version_bytes = replica.reader().old_version_bytes();
         if std::mem::replace(&mut lead.bounds, bounds) != bounds {
             lead.rates = Rates::begin(replica.load_counter(), now);
         }
         let load = lead.rates.update(replica.load_counter(), now);
+        let (sample, requests) = samples(replica.load_counter(), load, sample_bytes_left).unzip();
+        lead.requests = requests;
+
         let progress = replica.group().progress();
         ShardReport {
             shard,
@@ -98,13 +104,22 @@ impl LedShards {
             lags: progress.lags,
             size: row.size,
             load,
-            sample: if load.operations >= SAMPLED_FROM {
-                replica.load_counter().sample()
-            } else {
-                Vec::new()
-            },
+            sample: sample.unwrap_or_default(),
         }
     }
+}
+
+/// Both samples of a shard, or none: with the keys alone, placement would split it without regard to its writes.
+fn samples(counter: &LoadCounter, load: Load, bytes_left: &mut usize) -> Option<(Vec<Key>, RequestSample)> {
+    if load.operations < SAMPLED_FROM {
+        return Some((Vec::new(), RequestSample::default()));
+    }
+
+    let keys = counter.sample();
+    let requests = counter.recent_requests();
+    let bytes: usize = keys.iter().chain(requests.requests.iter().flatten()).map(|key| key.len() + 8).sum();
+    *bytes_left = bytes_left.checked_sub(bytes)?;
+    Some((keys, requests))
 }
 
 /// Smoothed rates, computed from totals that are read at intervals.

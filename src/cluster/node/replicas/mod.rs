@@ -5,7 +5,7 @@
 //! | `clock_error.rs`, `cluster_clock.rs` | the time for timestamps, checked against the clocks of other nodes |
 //! | `batcher.rs`, `pending.rs` | decides when a log entry is due and what it holds; waiting writes and their answers |
 //! | `proposer.rs`, `barrier.rs` | assigns timestamps and proposes log entries; shares quorum round trips among reads |
-//! | `load_counter.rs` | counts a replica's operations and samples their keys |
+//! | `reservoir.rs`, `load_counter.rs` | takes a random sample; counts a replica's operations and samples their keys |
 //! | `decided.rs`, `watch.rs`, `watchers.rs` | waits for writes to several shards; waits for the next versions of keys |
 //! | `catch_up.rs` | reads and sorts the versions that a late watch has missed |
 //! | `reservations.rs`, `key_waits.rs` | orders requests that want the same keys; lets writes wait for their keys |
@@ -27,6 +27,7 @@ pub mod barrier;
 mod batcher;
 mod pending;
 pub mod proposer;
+mod reservoir;
 pub mod load_counter;
 pub mod reservations;
 mod watchers;

@@ -3,7 +3,7 @@
 use quorate_base::types::node::JoiningNode;
 use quorate_base::types::operator::{Action, Goal, Operator};
 use quorate_base::types::placement::{PlacementAnswer, PlacementCommand};
-use quorate_base::types::report::Load;
+use quorate_base::types::report::{Load, ProcessorUse, Usage};
 use quorate_base::types::shard::{Epoch, Replica, Size};
 use quorate_base::types::{Incarnation, ReplicaId};
 
@@ -347,4 +347,23 @@ fn a_slow_node_is_remembered() {
     let view = setup.current_view(3);
     assert_eq!(view.nodes[&NodeId(3)].slow_ago, Some(seconds(2)));
     assert_eq!(view.nodes[&NodeId(1)].slow_ago, None);
+}
+
+#[test]
+fn a_restarted_node_is_not_free_until_its_processors_are_known() {
+    let mut setup = Setup::new(0);
+    let mut is_free_after = |at_s, percent: Option<u64>| {
+        let mut report = report(2, 0, 0);
+        report.node.processor_percent = percent;
+        report.usage =
+            Some(Usage { processors: percent.map(|_| ProcessorUse::default()), ..Usage::default() });
+        setup.record_report(at_s, &report);
+        setup.current_view(at_s).nodes[&NodeId(2)].is_free(&setup.policy)
+    };
+
+    assert!(!is_free_after(1, None));
+    assert!(is_free_after(20, None), "it may never measure them");
+    assert!(is_free_after(21, Some(5)));
+    assert!(!is_free_after(22, None) && !is_free_after(23, Some(5)));
+    assert!(is_free_after(32, Some(5)));
 }

@@ -16,6 +16,8 @@ use quorate_base::types::{NodeId, ReplicaKind, ShardId, Timestamp};
 use crate::placement::node::{Health, NodeView, Unfit};
 use crate::placement::plan::hold::{Explanation, Finding, Hold, Limit};
 use crate::placement::plan::load::{Scale, ShardLoad};
+use crate::placement::plan::runs::Run;
+use crate::placement::plan::work::Samples;
 use crate::placement::plan::zones::{Crowding, Zones};
 use crate::placement::shard::ShardView;
 use crate::placement::view::View;
@@ -145,6 +147,10 @@ pub(super) struct Draft<'a> {
     rules: BTreeMap<ShardId, &'a Rule>,
     zones: Zones<'a>,
     pub(super) scale: Scale,
+    /// The present and the earlier samples of requests.
+    pub(super) samples: [Samples<'a>; 2],
+    /// The neighbours that share many writes, by each of their shards.
+    pub(super) runs: BTreeMap<ShardId, Run>,
     /// See [`Draft::is_led`].
     unled: BTreeSet<ShardId>,
     /// Voters that are being added. Like `splits` and `merges`, it counts operators in progress and planned ones.
@@ -190,6 +196,11 @@ impl<'a> Draft<'a> {
             rules,
             zones: Zones::of(view, &policy.rule),
             scale,
+            samples: [
+                Samples::of(view, |shard| &shard.requests),
+                Samples::of(view, |shard| &shard.earlier_requests),
+            ],
+            runs: BTreeMap::new(),
             unled: BTreeSet::new(),
             moves: 0,
             splits: 0,
@@ -262,11 +273,7 @@ impl<'a> Draft<'a> {
 
     /// The load that the nodes which may have voters of the shard would have in a perfect balance.
     pub(super) fn mean_load(&self, shard: &ShardView) -> f64 {
-        let rule = self.rule(shard);
-        let nodes = self
-            .forecasts
-            .values()
-            .filter(|forecast| forecast.may_give() && rule.refusal(&forecast.node.labels).is_none());
+        let nodes = self.nodes_for(self.rule(shard));
         let operations: u64 = nodes.clone().map(|forecast| forecast.operations).sum();
         if operations == 0 {
             return 0.0;
@@ -274,6 +281,23 @@ impl<'a> Draft<'a> {
 
         let size: f64 = nodes.map(|forecast| forecast.size).sum();
         operations as f64 / size
+    }
+
+    /// The nodes that may have voters under a rule.
+    fn nodes_for(&self, rule: &Rule) -> impl Iterator<Item = &Forecast<'a>> + Clone {
+        let forecasts = self.forecasts.values();
+        forecasts.filter(|forecast| forecast.may_give() && rule.refusal(&forecast.node.labels).is_none())
+    }
+
+    /// The neighbours with which the shard is to be merged, because they share many writes.
+    pub(super) fn run_with(&self, shard: &ShardView) -> Option<&Run> {
+        self.runs.get(&shard.descriptor.id)
+    }
+
+    /// How many shards with the rule of this one could have nodes of their own.
+    pub(super) fn separate_shards_max(&self, shard: &ShardView) -> usize {
+        let rule = self.rule(shard);
+        self.nodes_for(rule).count() / rule.replicas.max(1)
     }
 
     /// Whether the shard has an operator in progress or planned, or waits for a limit.

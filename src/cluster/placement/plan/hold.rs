@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use quorate_base::types::operator::{Action, Goal};
-use quorate_base::types::overview::{HOT_KEY, SEQUENTIAL_KEYS, STAYS_WHOLE};
+use quorate_base::types::overview::{DISTANT_KEYS, HOT_KEY, SEQUENTIAL_KEYS, STAYS_WHOLE};
 use quorate_base::types::policy::Policy;
 use quorate_base::types::read_replicas::ReadReplicas;
 use quorate_base::types::rule::{Label, Labels, Rule};
@@ -263,6 +263,15 @@ pub enum Hold {
         /// Its share of the load in percent.
         percent: u64,
     },
+    /// So many writes would cross a new border that a split would not help.
+    DistantKeys,
+    /// The shard is one of several neighbours that are to be merged, since many writes cross their borders.
+    CrossingWrites {
+        first: ShardId,
+        last: ShardId,
+        /// How long that must last.
+        needed: Duration,
+    },
     /// A shard with a single key cannot be split.
     OneKey,
     /// The shard has a keyspace that must not be split.
@@ -401,6 +410,14 @@ impl fmt::Display for Hold {
             Hold::HotKey { key, percent } => {
                 write!(f, "{HOT_KEY}: {} has {percent} % of the load", key.escape_ascii())
             }
+            Hold::DistantKeys => {
+                write!(f, "{DISTANT_KEYS}; give keys that are written together a common prefix")
+            }
+            Hold::CrossingWrites { first, last, needed } => write!(
+                f,
+                "many writes cross the borders from {first} to {last}; these shards are merged if that lasts for {} s",
+                needed.as_secs()
+            ),
             Hold::OneKey => write!(f, "it has only one key"),
             Hold::WholeKeyspace(name) => write!(f, "keyspace {name} {STAYS_WHOLE}"),
             Hold::TooBig { with, bytes, max } => write!(

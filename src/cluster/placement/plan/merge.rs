@@ -8,7 +8,7 @@
 //!
 //! Neighbours on the same nodes also form a pair under load, if together they are a small part of a node's load. Their writes
 //! then share log entries. Neighbours on different nodes do not move until they are idle, so that a daily
-//! peak copies nothing.
+//! peak copies nothing. Neighbours of a confirmed run form a pair with any load: see `runs.rs`.
 //!
 //! **Merging does not conflict with other goals.** Two neighbours only form a pair if all moves are possible:
 //! each node is suitable and has enough disk space, and no move increases the number of replicas in a zone.
@@ -26,6 +26,7 @@ use crate::placement::plan::hold::{Excluded, Finding, Hold, Unit};
 use crate::placement::plan::leaders::leader;
 use crate::placement::plan::read_replicas::check_read_replicas_caught_up;
 use crate::placement::plan::replicas::{check_no_learner, without};
+use crate::placement::plan::runs::Run;
 use crate::placement::plan::split_load::SHARD_CORES_MAX;
 use crate::placement::plan::targets::{exclusion_with_spare_space, read_exclusion, replicas_in_zone};
 use crate::placement::shard::ShardView;
@@ -67,7 +68,7 @@ pub(super) fn merge(draft: &mut Draft<'_>) {
 /// Shards that must not be moved for balancing, since they will be merged.
 pub(super) fn shards_in_pairs(draft: &Draft<'_>) -> BTreeSet<ShardId> {
     let both = |pair: Pair<'_>| [pair.left, pair.right].map(|shard| shard.descriptor.id);
-    pairs(draft).into_iter().flat_map(both).collect()
+    pairs(draft).into_iter().flat_map(both).chain(draft.runs.keys().copied()).collect()
 }
 
 impl<'a> Pair<'a> {
@@ -103,6 +104,14 @@ impl<'a> Pair<'a> {
         }
     }
 
+    /// The run with both shards, if it may be merged now.
+    fn confirmed_run<'d>(self, draft: &'d Draft<'_>) -> Option<&'d Run> {
+        let run = draft.run_with(self.left).filter(|run| run.is_confirmed)?;
+        let is_ready = |shard| draft.run_with(shard) == Some(run) && has_kept_range(draft, shard);
+        (is_ready(self.left) && is_ready(self.right) && are_on_same_nodes(draft, self.left, self.right))
+            .then_some(run)
+    }
+
     /// Whether both may be merged although they are not idle.
     fn fits_under_load(self, draft: &Draft<'_>) -> bool {
         let policy = draft.policy;
@@ -136,6 +145,9 @@ impl<'a> Pair<'a> {
 
     /// Size and load of both together, as text.
     fn describe_total(self, draft: &Draft<'_>) -> String {
+        if let Some(run) = self.confirmed_run(draft) {
+            return run.to_string();
+        }
         if self.fits_under_load(draft) {
             let bytes = Unit::Bytes.of(self.bytes());
             return format!(
@@ -156,7 +168,11 @@ impl<'a> Pair<'a> {
 
 /// Whether the cluster has load, and the shard has kept its range for long enough.
 fn is_steady_under_load(draft: &Draft<'_>, shard: &ShardView) -> bool {
-    draft.scale.has_load() && shard.measured_for >= Some(draft.policy.merge_sustained)
+    draft.scale.has_load() && has_kept_range(draft, shard)
+}
+
+fn has_kept_range(draft: &Draft<'_>, shard: &ShardView) -> bool {
+    shard.measured_for >= Some(draft.policy.merge_sustained)
 }
 
 /// All pairs in key order.
@@ -165,12 +181,14 @@ fn pairs<'a>(draft: &Draft<'a>) -> Vec<Pair<'a>> {
         return Vec::new();
     }
 
-    let starts = by_start(draft);
+    let starts = draft.view.shards_by_start();
     let mut pairs: Vec<Pair<'a>> = Vec::new();
     let mut absorbed = BTreeSet::new();
     for left in starts.values().copied() {
         // Excludes most shards at low cost.
-        let may_merge = left.is_quiet(draft.policy) || is_steady_under_load(draft, left);
+        let may_merge = left.is_quiet(draft.policy)
+            || is_steady_under_load(draft, left)
+            || draft.run_with(left).is_some();
         if !may_merge || absorbed.contains(&left.descriptor.id) {
             continue;
         }
@@ -185,15 +203,10 @@ fn pairs<'a>(draft: &Draft<'a>) -> Vec<Pair<'a>> {
     pairs
 }
 
-/// The shards by their first key. If two have the same first key, the newer bounds win: the other shard has
-/// not been reported again yet.
-fn by_start<'a>(draft: &Draft<'a>) -> BTreeMap<&'a Key, &'a ShardView> {
-    let mut shards: Vec<&ShardView> = draft.view.shards.values().collect();
-    shards.sort_by_key(|shard| shard.descriptor.epoch.bounds);
-    shards.into_iter().map(|shard| (&shard.descriptor.range.start, shard)).collect()
-}
-
-fn right_neighbour<'a>(starts: &BTreeMap<&Key, &'a ShardView>, left: &ShardView) -> Option<&'a ShardView> {
+pub(super) fn right_neighbour<'a>(
+    starts: &BTreeMap<&Key, &'a ShardView>,
+    left: &ShardView,
+) -> Option<&'a ShardView> {
     let end = left.descriptor.range.end.as_ref()?;
     let right = *starts.get(end)?;
     if right.descriptor.id == left.descriptor.id {
@@ -209,7 +222,7 @@ fn check_pair(draft: &Draft<'_>, pair: Pair<'_>) -> Result<(), Finding> {
         if pair.is_left(shard) { held } else { Finding::Neighbour(shard.descriptor.id, Box::new(held)) }
     };
 
-    let must_be_idle = !pair.fits_under_load(draft);
+    let must_be_idle = pair.confirmed_run(draft).is_none() && !pair.fits_under_load(draft);
     if must_be_idle {
         check_size_and_load(draft, pair).map_err(Finding::Held)?;
     }
@@ -247,8 +260,7 @@ fn check_size_and_load(draft: &Draft<'_>, pair: Pair<'_>) -> Result<(), Hold> {
 
 fn check_keys(draft: &Draft<'_>, pair: Pair<'_>) -> Result<(), Hold> {
     let keys = pair.left.keys + pair.right.keys;
-    // Half, so that no merge leads to a split.
-    let max = draft.policy.split_keys / 2;
+    let max = draft.policy.merge_keys_max();
     if keys > max {
         return Err(Hold::TooManyKeys { with: pair.right.descriptor.id, keys, max });
     }
@@ -310,7 +322,7 @@ fn nodes_after_operator(draft: &Draft<'_>, shard: &ShardView, kind: ReplicaKind)
 
 /// Whether both shards will have replicas, of either kind, on the same nodes. That is enough for a merge: the
 /// left shard decides which of these nodes have voters.
-fn are_on_same_nodes(draft: &Draft<'_>, one: &ShardView, other: &ShardView) -> bool {
+pub(super) fn are_on_same_nodes(draft: &Draft<'_>, one: &ShardView, other: &ShardView) -> bool {
     let nodes = |shard| -> BTreeSet<NodeId> {
         let kinds = [ReplicaKind::Voter, ReplicaKind::ReadReplica].into_iter();
         kinds.flat_map(|kind| nodes_after_operator(draft, shard, kind)).collect()
@@ -486,10 +498,13 @@ fn note_occupied(draft: &mut Draft<'_>, pair: Pair<'_>) {
 
 /// Why a shard is in no pair. Nothing to explain for a shard that is large or busy or is the last one.
 fn why_unpaired(draft: &Draft<'_>, left: &ShardView) -> Finding {
+    if let Some(run) = draft.run_with(left) {
+        return Finding::Held(run.hold(draft.policy));
+    }
     if !left.is_quiet(draft.policy) {
         return Finding::InOrder;
     }
-    let Some(right) = right_neighbour(&by_start(draft), left) else {
+    let Some(right) = right_neighbour(&draft.view.shards_by_start(), left) else {
         return Finding::InOrder;
     };
 

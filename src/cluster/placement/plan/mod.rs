@@ -8,7 +8,8 @@
 //!
 //! `round.rs` calls the planner with a view from `view.rs`. The steps are:
 //!
-//! 1. Count what each node will have after the operators in progress (`draft.rs`).
+//! 1. Count what each node will have after the operators in progress (`draft.rs`). Find the neighbours that share many
+//!    writes (`runs.rs`, `work.rs`).
 //! 2. Move leadership off unfit nodes (`leaders.rs`).
 //! 3. Replace lost replicas, remove surplus ones, and vacate nodes (`replicas.rs`, `low_disks.rs`). `targets.rs`
 //!    chooses the node for a new replica.
@@ -16,7 +17,7 @@
 //! 5. Split large shards and shards with a high load (`split.rs`, `split_load.rs`).
 //! 6. Balance load, then bytes (`balance.rs`, `overload.rs`).
 //! 7. Add and remove read replicas (`read_replicas.rs`).
-//! 8. Merge small shards (`merge.rs`).
+//! 8. Merge small shards, and those neighbours (`merge.rs`).
 //!
 //! The round then records the operators, and `operator.rs` derives their steps.
 //!
@@ -37,10 +38,12 @@ mod merge;
 mod overload;
 mod read_replicas;
 mod replicas;
+mod runs;
 mod split;
 mod split_key;
 mod split_load;
 mod targets;
+mod work;
 mod zones;
 
 pub use hold::{Busy, Excluded, Explanation, Finding, Hold, Limit, Unit};
@@ -72,6 +75,7 @@ fn draft_plan<'a>(
     explained: Option<ShardId>,
 ) -> Draft<'a> {
     let mut draft = Draft::new(view, policy, now, explained);
+    draft.runs = runs::find(&draft);
     for goal in Goal::ALL {
         match goal {
             // Only administrators create these operators.

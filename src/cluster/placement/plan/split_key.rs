@@ -1,11 +1,14 @@
-//! Finds the key that halves the load of a shard, in samples of its requests. Pure.
+//! Finds the key at which a shard is split for its load, in samples of its requests. Pure.
 //!
-//! A split does not help if one key causes most of the load, or if the requests move on to ever new keys.
+//! A split does not help if one key causes most of the load, if the requests move on to ever new keys, or if many writes would
+//! cross the new border.
 
 use quorate_base::types::Key;
 use quorate_base::types::policy::Policy;
 
+use crate::placement::plan::draft::Draft;
 use crate::placement::plan::hold::Hold;
+use crate::placement::plan::work::{Halves, Request, SplitLimits, lightest_split};
 use crate::placement::shard::ShardView;
 
 /// A key at which a shard can be split.
@@ -16,8 +19,42 @@ pub(super) struct SplitKey {
     pub(super) left_percent: u64,
 }
 
-/// A key that divides the load now and also did so in the earlier sample.
-pub(super) fn stable_split_key(shard: &ShardView, policy: &Policy) -> Result<SplitKey, Hold> {
+/// A key that makes the busiest part of the shard clearly lighter, according to the present and the earlier sample.
+pub(super) fn split_key(draft: &Draft<'_>, shard: &ShardView) -> Result<SplitKey, Hold> {
+    // Halves would only delay the merge, which saves more.
+    if let Some(run) = draft.run_with(shard) {
+        return Err(run.hold(draft.policy));
+    }
+
+    let halving = stable_halving_key(shard, draft.policy)?;
+    let samples = draft.samples.each_ref().map(|samples| samples.requests_to(&[shard]));
+    if shard.requests.is_none() || !samples.iter().flatten().any(Request::has_several_keys) {
+        return Ok(halving);
+    }
+    if samples.iter().any(Vec::is_empty) {
+        return Err(Hold::Sampling);
+    }
+
+    let range = &shard.descriptor.range;
+    let limits = SplitLimits::of(draft.policy, can_separate_halves(draft, shard));
+    let best = lightest_split(&samples.concat(), range, limits).ok_or(Hold::DistantKeys)?;
+    let helps =
+        |requests: &Vec<_>| Halves::of(requests, range, &best.key).is_some_and(|it| limits.allow(&it));
+    if !samples.iter().all(helps) {
+        return Err(Hold::DistantKeys);
+    }
+    Ok(SplitKey { left_percent: (100.0 * best.left / best.total()) as u64, key: best.key })
+}
+
+/// Whether both halves could get nodes of their own, beside those of the other shards that are at least as heavy as a half.
+fn can_separate_halves(draft: &Draft<'_>, shard: &ShardView) -> bool {
+    let half = draft.load(shard).leader / 2;
+    let heavy_shards = draft.view.shards.values().filter(|other| draft.load(other).leader >= half.max(1));
+    heavy_shards.count() < draft.separate_shards_max(shard)
+}
+
+/// A key that divides the operations now and also did so in the earlier sample.
+fn stable_halving_key(shard: &ShardView, policy: &Policy) -> Result<SplitKey, Hold> {
     // Each sample must allow a split on its own.
     halving_key(shard, &shard.sample, policy)?;
     let earlier = halving_key(shard, &shard.earlier_sample, policy).map_err(|_| Hold::Sampling)?;

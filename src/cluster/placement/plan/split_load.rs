@@ -10,17 +10,18 @@
 //! 2. No move can relieve a busy node, but half of the shard would fit on another node (`uneven`).
 //! 3. The shard alone would make any node busy (`oversized`).
 //!
-//! `split_key.rs` then chooses the key. Afterwards `balance.rs` and `overload.rs` distribute the halves.
+//! `split_key.rs` then chooses the key, unless no key would make the shard lighter. Afterwards `balance.rs` and `overload.rs` distribute the halves.
 
 use quorate_base::types::operator::{Goal, SplitPoint};
 use quorate_base::types::shard::Replica;
 
+use crate::placement::node::NodeView;
 use crate::placement::plan::draft::{Decision, Draft, Forecast};
 use crate::placement::plan::hold::{Busy, Hold};
 use crate::placement::plan::leaders::leader;
 use crate::placement::plan::overload::{LoadTarget, can_relieve, load_targets, target_load_max};
 use crate::placement::plan::split::{check_no_whole_keyspace, split};
-use crate::placement::plan::split_key::{SplitKey, stable_split_key};
+use crate::placement::plan::split_key::{SplitKey, split_key};
 use crate::placement::shard::ShardView;
 
 /// A shard that alone gives a node this multiple of the mean load is split before it moves, so that nothing is copied twice.
@@ -36,14 +37,14 @@ pub(super) const SHARD_CORES_MAX: f64 = 1.0;
 /// The reason for a split, if one is needed.
 type SplitReason = Result<Option<String>, Hold>;
 
-/// Splits a shard that limits the throughput, at the key that halves its load.
+/// Splits a shard that limits the throughput.
 pub(super) fn by_load(draft: &Draft<'_>, shard: &ShardView) -> Decision {
     let Some(reason) = split_reason(draft, shard)? else {
         return Ok(None);
     };
 
     check_no_whole_keyspace(draft, shard)?;
-    let SplitKey { key, left_percent } = stable_split_key(shard, draft.policy)?;
+    let SplitKey { key, left_percent } = split_key(draft, shard)?;
     Ok(Some(split(SplitPoint::Key(key), format!("{reason}; {left_percent} % are left of the key"))))
 }
 
@@ -169,13 +170,13 @@ fn free_targets<'d, 'a>(draft: &'d Draft<'a>, shard: &ShardView, from: Replica) 
 /// The reasons against a split that more nodes would not remove. An administrator should see them first.
 fn check_divisible(draft: &Draft<'_>, shard: &ShardView) -> Result<(), Hold> {
     check_no_whole_keyspace(draft, shard)?;
-    match stable_split_key(shard, draft.policy) {
+    match split_key(draft, shard) {
         Ok(_) | Err(Hold::Sampling) => Ok(()),
         Err(hold) => Err(hold),
     }
 }
 
-/// Nodes that have not reported their CPU use count as free.
+/// Nodes that cannot measure their CPU use count as free.
 fn check_processors(draft: &Draft<'_>, shard: &ShardView) -> Result<(), Hold> {
     let Some(max) = draft.policy.split_processor_percent else {
         return Ok(());
@@ -183,7 +184,7 @@ fn check_processors(draft: &Draft<'_>, shard: &ShardView) -> Result<(), Hold> {
 
     let suitable =
         draft.view.nodes.values().filter(|node| node.fitness(shard.descriptor.id, draft.policy).is_ok());
-    let lowest_percent = suitable.map(|node| node.processor_percent.unwrap_or(0)).min();
+    let lowest_percent = suitable.map(NodeView::assumed_processor_percent).min();
     if let Some(percent) = lowest_percent
         && percent >= max
     {

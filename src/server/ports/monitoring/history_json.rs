@@ -34,6 +34,7 @@ fn sample(end_ms: u64, sum: &ClusterSample) -> Json {
         "writes": answers(&sum.traffic.writes),
         "rejected": sum.traffic.rejected,
         "failed_conditions": sum.traffic.failed_conditions,
+        "crossing_writes": sum.traffic.crossing_writes,
         "loads": loads.collect::<Json>(),
         "newest_shard": sum.newest_shard.0,
         "missing": sum.missing.iter().map(|node| node.0).collect::<Json>(),

@@ -88,13 +88,8 @@ impl Busiest {
 }
 
 impl KeyShare {
-    /// The key for a terminal, with its keyspace.
     pub(crate) fn name(&self) -> String {
-        let key = shortened(&text::shown(&self.key.key), KEY_CHARS_MAX);
-        match &self.key.keyspace {
-            Some(keyspace) => format!("{key} in keyspace {}", text::shown(keyspace.as_bytes())),
-            None => key,
-        }
+        key_name(&self.key)
     }
 
     /// `field` is `key` or `prefix`.
@@ -104,6 +99,15 @@ impl KeyShare {
         object.insert("keyspace".into(), self.key.keyspace.clone().into());
         object.insert("percent".into(), self.percent.into());
         object.into()
+    }
+}
+
+/// A key for a terminal, with its keyspace.
+pub(crate) fn key_name(sampled: &SampledKey) -> String {
+    let key = shortened(&text::shown(&sampled.key), KEY_CHARS_MAX);
+    match &sampled.keyspace {
+        Some(keyspace) => format!("{key} in keyspace {}", text::shown(keyspace.as_bytes())),
+        None => key,
     }
 }
 

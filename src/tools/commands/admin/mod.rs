@@ -4,6 +4,7 @@ pub(crate) mod access;
 pub mod cluster;
 pub(crate) mod inspections;
 pub(crate) mod busiest;
+pub(crate) mod crossings;
 pub mod nodes;
 pub mod operator;
 pub mod placement;

@@ -134,6 +134,15 @@ impl Nodes {
         }
     }
 
+    /// The option `--node` that selects a node in a command.
+    pub(crate) fn node_option(&self, id: NodeId) -> String {
+        let words = self.arguments(&[id]);
+        match words.strip_prefix("--id ") {
+            Some(id) => format!("--id --node {id}"),
+            None => format!("--node {words}"),
+        }
+    }
+
     /// See [`NodeNames::in_text`].
     pub(crate) fn in_text(&self, text: &str) -> String {
         self.names.in_text(text)

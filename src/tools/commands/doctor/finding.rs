@@ -25,6 +25,7 @@ pub(super) enum Kind {
     FloodingCaller,
     LimitedCaller,
     CompetingWrites,
+    CrossingWrites,
     HotKey,
     HotShard,
     LaggingReplica,
@@ -64,6 +65,7 @@ impl Kind {
             Kind::FloodingCaller => "flooding_caller",
             Kind::LimitedCaller => "limited_caller",
             Kind::CompetingWrites => "competing_writes",
+            Kind::CrossingWrites => "crossing_writes",
             Kind::HotKey => "hot_key",
             Kind::HotShard => "hot_shard",
             Kind::LaggingReplica => "lagging_replica",
@@ -83,7 +85,7 @@ impl Kind {
     }
 }
 
-/// The texts are sentences.
+/// The texts are sentences. Commands can follow the next step, one on each line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Finding {
     pub(super) kind: Kind,

@@ -9,6 +9,7 @@ mod availability;
 mod node_ports;
 mod disks;
 mod speed;
+mod borders;
 mod traffic;
 mod memory;
 mod processors;
@@ -70,6 +71,7 @@ fn findings(seen: &Observations) -> Vec<Finding> {
         node_ports::findings,
         disks::findings,
         speed::findings,
+        borders::findings,
         traffic::findings,
         memory::findings,
         processors::findings,

@@ -4,8 +4,10 @@ use quorate_base::types::NodeId;
 use quorate_base::types::node::{Duty, Role};
 use quorate_base::types::operator::Goal;
 use quorate_base::types::overview::{NodeOverview, ShardOverview};
+use quorate_base::types::shard::ShardDescriptor;
 
 use crate::commands::common::text;
+use crate::commands::doctor::borders::costly_borders;
 use crate::commands::doctor::finding::{Finding, Kind, percent};
 use crate::commands::doctor::observations::{Observations, Placement, leading_node};
 use crate::commands::doctor::speed::REQUESTS_MIN;
@@ -90,6 +92,15 @@ fn advice(
 ) -> Option<String> {
     let overview = &placement.overview;
     let names = seen.names(busy);
+    let costly = costly_borders(seen, placement);
+    let is_on_busy_node =
+        |shard: &&ShardDescriptor| busy.iter().any(|node| shard.replica_on(*node).is_some());
+    if costly.iter().any(|crossed| crossed.shards.iter().any(is_on_busy_node)) {
+        return Some(
+            "More nodes help little, because many writes cross borders between shards. Reduce those first."
+                .to_owned(),
+        );
+    }
     if overview.paused && !free.is_empty() {
         return Some("Let placement use the free nodes, with `quorate placement resume`.".to_owned());
     }

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use quorate_api::error::Error;
 use quorate_api::wire::request::{GroupStatus, NodeStatus};
-use quorate_base::types::inspection::{DiskParts, Inspection, MemoryBudget, SlowedCaller};
+use quorate_base::types::inspection::{
+    DiskParts, Inspection, MemoryBudget, SampledKey, SlowedCaller, WrittenShards,
+};
 use quorate_base::types::node::{Duty, Member};
 use quorate_base::types::overview::{Explained, Finding, NodeOverview, ShardOverview};
 use quorate_base::types::report::{Load, NodeReport, ShardReport};
@@ -194,6 +196,55 @@ fn peaks_elections_and_a_node_behind_a_tunnel_are_no_findings() {
     assert_eq!(output(peak), HEALTHY);
     assert_eq!(output(|round, _| round.disconnect_from_command(3)), HEALTHY);
     assert_eq!(output(|round, _| round.on(1).shards = vec![(SHARD, sample(1_900, "a a a b"))]), HEALTHY);
+}
+
+/// Splits the shard at `p`, and puts the right one on n2, n3 and n4. Three of four writes have a key in each.
+fn cross_border(round: &mut Round) {
+    let shards = &mut round.placed().overview.shards;
+    let mut right = shards[0].clone();
+    right.shard.id = ShardId(2);
+    right.shard.replicas[0].node = NodeId(4);
+    (shards[0].shard.range, right.shard.range) = KeyRange::ALL.split_at("p".into()).unwrap();
+    shards.push(right);
+
+    let mut crossing = WrittenShards::new(vec![SHARD, ShardId(2)], 300);
+    crossing.example = ["email/7", "user/1"].map(|key| SampledKey::new(None, key.into())).into();
+    crossing.borders = vec!["p".into()];
+    round.on(1).writes = vec![crossing, WrittenShards::new(vec![SHARD], 100)];
+}
+
+#[test]
+fn a_border_that_many_writes_cross_is_named_with_the_commands_that_remove_it() {
+    assert_eq!(
+        output(|round, _| cross_border(round)),
+        "\
+1. 75 % of the writes to the shards from s1 to s2 cross a border.
+   These are 300 per second, and each costs at least three times as much as in one shard. Borders: between s1 and s2 at p (75 %). \
+One of them has the keys email/7 and user/1.
+   Give keys that are written together a common prefix, such as the id of their customer. Or merge the shards:
+     quorate placement pause
+     quorate shard add-replica s2 --node n1
+     quorate shard remove-replica s2 --id --node n4
+     quorate placement resume
+     quorate shard merge s1
+"
+    );
+}
+
+#[test]
+fn a_border_that_must_stay_is_named_only_with_a_busy_leader_and_more_nodes_are_not_advised() {
+    let too_large = |round: &mut Round| {
+        cross_border(round);
+        round.placed().overview.shards[0].report.as_mut().unwrap().size.bytes = 512 * MIB;
+    };
+    assert_eq!(output(|round, _| too_large(round)), HEALTHY);
+
+    let text = output(|round, _| {
+        too_large(round);
+        round.measured(1).processor_percent = Some(99);
+    });
+    assert!(text.contains("cannot be merged, because together they reach the size limit"), "{text}");
+    assert!(text.contains("More nodes help little") && !text.contains("Add processors"), "{text}");
 }
 
 #[test]

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use quorate_base::types::inspection::{Inspection, SlowedCaller};
-use quorate_base::types::overview::{Explained, HOT_KEY, SEQUENTIAL_KEYS, STAYS_WHOLE};
+use quorate_base::types::overview::{DISTANT_KEYS, Explained, HOT_KEY, SEQUENTIAL_KEYS, STAYS_WHOLE};
 use quorate_base::types::{NodeId, ShardId};
 
 use crate::commands::admin::busiest::{Busiest, listed};
 use crate::commands::common::text;
+use crate::commands::doctor::borders::COMMON_PREFIX;
 use crate::commands::doctor::finding::{Finding, Kind, percent};
 use crate::commands::doctor::observations::{Observations, Round};
 
@@ -77,6 +78,9 @@ impl Obstacle {
         if because_of(SEQUENTIAL_KEYS).is_some() {
             let next_step = "Spread them with a hash keyspace: `quorate keyspace create NAME --hash`.";
             return Some(Obstacle { reason: SEQUENTIAL_KEYS.to_owned(), next_step });
+        }
+        if because_of(DISTANT_KEYS).is_some() {
+            return Some(Obstacle { reason: DISTANT_KEYS.to_owned(), next_step: COMMON_PREFIX });
         }
 
         let reason = text::shown(because_of(STAYS_WHOLE)?.text.trim_start_matches("held: ").as_bytes());

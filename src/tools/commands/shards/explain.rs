@@ -1,5 +1,6 @@
 //! The command `quorate shard explain`.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
@@ -7,18 +8,20 @@ use comfy_table::Table;
 use serde_json::{Map, Value as Json, json};
 
 use quorate_api::wire::request::OverviewQuery;
-use quorate_base::types::ShardId;
+use quorate_base::types::inspection::Inspection;
 use quorate_base::types::log::RaftRole;
 use quorate_base::types::operator::Goal;
 use quorate_base::types::overview::{Explained, Finding};
 use quorate_base::types::read_replicas::ReadReplicas;
 use quorate_base::types::report::ShardReport;
 use quorate_base::types::shard::Replica;
+use quorate_base::types::{NodeId, ShardId};
 use quorate_client::Admin;
 use quorate_client::admin::ClusterStatus;
 
 use crate::commands::admin::busiest::{Busiest, listed};
 use crate::commands::admin::cluster::{NODE_DEADLINE, ask_nodes};
+use crate::commands::admin::crossings::{Border, CrossedShards, Crossings, listed_borders};
 use crate::commands::admin::inspections::Inspector;
 use crate::commands::admin::nodes::Nodes;
 use crate::commands::common::context::Context;
@@ -34,8 +37,9 @@ first: each goal is reached, in progress, or held back for a reason. LAG is the 
 entries that a replica lacks. A replica stays on a node that the rule excludes until there is a
 suitable one; the goal `follow rule` is held back then.
 
-The busiest keys and prefixes come from a sample of the requests of the last seconds, so their
-shares are estimates. Keys that you may not read are left out.
+The busiest keys and prefixes, and the writes that cross a border to another shard, come from a
+sample of the requests of the last seconds, so their shares are estimates. Keys that you may not
+read are left out.
 
 An argument that looks like a shard ID, such as s5, is one unless --key, --base64 or --hex is given.
 
@@ -55,7 +59,14 @@ pub async fn run(args: ExplainArgs, context: &Context) -> Result<(), Failure> {
     let shard = args.target.find(&cluster)?;
     let explained = admin.explain(shard, None).await?;
     let read_replicas = read_replicas(&explained, &admin).await?;
-    let (busiest, nodes) = (busiest_in(&explained, &admin, &cluster, context).await, Nodes::seen(&cluster));
+    let nodes = Nodes::seen(&cluster);
+
+    let inspections = inspect(shard, &admin, &cluster, context).await;
+    let busiest = Busiest::of(inspections.iter().flat_map(|it| &it.shards).map(|(_, sample)| sample));
+    let shards = cluster.shards();
+    let crossings = Crossings::of(shards.iter().map(|view| &view.shard), &inspections, 1);
+    let crossed = crossings.crossed_shards().into_iter().find(|crossed| crossed.contains(shard));
+
     if context.is_json() {
         let mut object = explained_object(&explained, &read_replicas, &nodes);
         object.insert("busiest_keys".into(), busiest.keys().iter().map(|share| share.json("key")).collect());
@@ -63,26 +74,46 @@ pub async fn run(args: ExplainArgs, context: &Context) -> Result<(), Failure> {
             "busiest_prefixes".into(),
             busiest.prefixes().iter().map(|share| share.json("prefix")).collect(),
         );
+        let borders = crossed.iter().flat_map(|crossed| &crossed.borders);
+        object.insert("crossed_borders".into(), borders.map(Border::json).collect());
         return context.print_json(object);
     }
-    context.environment.print(shown(&explained, &read_replicas, &busiest, &nodes))
+    let sampled = sample_lines(&busiest, crossed.as_ref());
+    context.environment.print(shown(&explained, &read_replicas, sampled, &nodes))
 }
 
-/// Followers answer reads too, so all replicas are asked. Errors only hide keys.
-async fn busiest_in(
-    explained: &Explained,
+/// Followers answer reads too, and the leader of any other shard can coordinate writes to this one. So all nodes are asked.
+/// Errors only hide keys.
+async fn inspect(
+    shard: ShardId,
     admin: &Admin,
     cluster: &ClusterStatus,
     context: &Context,
-) -> Busiest {
-    let shard = &explained.shard.shard;
-    if shard.id == ShardId::PLACEMENT {
-        return Busiest::default();
+) -> Vec<Inspection> {
+    if shard == ShardId::PLACEMENT {
+        return Vec::new();
     }
     let inspector = Inspector::new(admin, cluster, context.timeout().min(NODE_DEADLINE), context);
-    let inspections =
-        inspector.inspect_answering(shard.replicas.iter().map(|replica| replica.node), Some(shard.id)).await;
-    Busiest::of(inspections.values().flat_map(|inspection| &inspection.shards).map(|(_, sample)| sample))
+    let shards = cluster.shards();
+    let own = shards.iter().filter(|view| view.shard.id == shard).flat_map(|view| &view.shard.replicas);
+    let nodes: BTreeSet<NodeId> =
+        cluster.nodes.keys().copied().chain(own.map(|replica| replica.node)).collect();
+    inspector.inspect_answering(nodes.into_iter(), Some(shard)).await.into_values().collect()
+}
+
+fn sample_lines(busiest: &Busiest, crossed: Option<&CrossedShards<'_>>) -> Vec<String> {
+    let mut lines = Vec::new();
+    lines.extend(listed(&busiest.keys()).map(|keys| format!("busiest keys: {keys}")));
+    lines.extend(listed(&busiest.prefixes()).map(|prefixes| format!("busiest prefixes: {prefixes}")));
+
+    if let Some(crossed) = crossed {
+        lines.push(format!("writes that cross a border: {}", listed_borders(&crossed.borders)));
+        lines.extend(crossed.example_text().map(|keys| format!("  for example {keys}")));
+        lines.push(
+            "  give such keys a common prefix, or merge the shards as `quorate doctor` shows".to_owned(),
+        );
+    }
+    lines
 }
 
 /// The read replicas of the shard's rule.
@@ -116,7 +147,12 @@ pub(crate) async fn held_back(admin: &Admin, shard: ShardId, deadline: Duration)
     })
 }
 
-fn shown(explained: &Explained, read_replicas: &[ReadReplicas], busiest: &Busiest, nodes: &Nodes) -> String {
+fn shown(
+    explained: &Explained,
+    read_replicas: &[ReadReplicas],
+    sampled: Vec<String>,
+    nodes: &Nodes,
+) -> String {
     let shard = &explained.shard.shard;
     let (start, end) = render::bounds(&shard.range);
     let mut lines = vec![
@@ -127,8 +163,7 @@ fn shown(explained: &Explained, read_replicas: &[ReadReplicas], busiest: &Busies
         Some(report) => lines.extend(report_lines(explained, report, nodes)),
         None => lines.push("leader  not reported yet".to_owned()),
     }
-    lines.extend(listed(&busiest.keys()).map(|keys| format!("busiest keys: {keys}")));
-    lines.extend(listed(&busiest.prefixes()).map(|prefixes| format!("busiest prefixes: {prefixes}")));
+    lines.extend(sampled);
     let rule = &explained.rule;
     let applies_to = match rule.prefix.is_empty() {
         true => String::new(),

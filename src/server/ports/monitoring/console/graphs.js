@@ -34,6 +34,7 @@ const GRAPHS = [
   { title: 'Requests per second, at all nodes', scaleOf: linearScale, text: rateText, series: [
     { name: 'reads', look: 'reads', valueOf: (sample, seconds) => sample.reads.count / seconds },
     { name: 'writes', look: 'writes', valueOf: (sample, seconds) => sample.writes.count / seconds },
+    { name: 'across shards', look: 'writes dotted', valueOf: (sample, seconds) => sample.crossing_writes / seconds },
     { name: 'failed conditions', look: 'rejected dotted', valueOf: (sample, seconds) => sample.failed_conditions / seconds },
   ] },
   { title: 'Errors per second', scaleOf: linearScale, text: rateText, series: [

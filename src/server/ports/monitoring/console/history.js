@@ -14,6 +14,7 @@
  * @property {Answers} writes
  * @property {number} rejected
  * @property {number} failed_conditions
+ * @property {number} crossing_writes The writes with keys in several shards.
  * @property {[shard: number, operations: number, bytes: number][]} loads
  * @property {number} newest_shard Shards with higher ids did not exist yet.
  * @property {number[]} missing The nodes that have taken no sample.
