@@ -7,6 +7,7 @@ pub mod access;
 pub mod health;
 pub mod memory;
 pub mod etcd_jobs;
+pub mod windows;
 pub mod transaction_jobs;
 pub mod admission;
 pub mod diagnostics;

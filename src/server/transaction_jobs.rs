@@ -14,6 +14,8 @@ use quorate_base::types::transaction::Attempt;
 use quorate_base::types::{RequestId, ShardId};
 use quorate_cluster::node::replicas::replica::Replica;
 
+use crate::windows::Windows;
+
 /// Full: the write is rejected as Overloaded.
 const WRITES_WAITING_MAX: usize = 1_000;
 
@@ -22,8 +24,16 @@ const WRITES_WAITING_MAX: usize = 1_000;
 pub struct Transactions {
     writes: mpsc::Sender<Arc<PendingWrite>>,
     /// The writes that wait or are being coordinated.
-    pending: Arc<Mutex<BTreeMap<RequestId, Weak<PendingWrite>>>>,
+    pending: Arc<Mutex<Pending>>,
     running: Arc<Mutex<Running>>,
+    pub windows: Windows,
+}
+
+#[derive(Default)]
+struct Pending {
+    writes: BTreeMap<RequestId, Weak<PendingWrite>>,
+    /// Ended writes are removed when there are this many entries. So a write's cost does not depend on the number of others.
+    sweep_at: usize,
 }
 
 /// `None` until the write has a result.
@@ -49,7 +59,15 @@ impl Transactions {
     /// Creates the queue, and the receiver for the task that serves it.
     pub fn new() -> (Transactions, mpsc::Receiver<Arc<PendingWrite>>) {
         let (writes, waiting) = mpsc::channel(WRITES_WAITING_MAX);
-        (Transactions { writes, pending: Arc::default(), running: Arc::default() }, waiting)
+        (
+            Transactions {
+                writes,
+                pending: Arc::default(),
+                running: Arc::default(),
+                windows: Windows::default(),
+            },
+            waiting,
+        )
     }
 
     /// Writes to several shards, if this node leads the first one. The write continues if the call is dropped, because
@@ -64,17 +82,19 @@ impl Transactions {
     /// A repetition waits for the write that is in progress. Steps of its own would double the work of shards that are slow.
     fn join_or_enqueue(&self, write: Write, until: Instant) -> Result<watch::Receiver<Answer>> {
         let (request, mut pending) = (write.id, self.pending.locked());
-        pending.retain(|_, write| write.strong_count() > 0);
-        if let Some(same) = pending.get(&request).and_then(Weak::upgrade).filter(|it| it.write == write) {
+        if pending.writes.len() >= pending.sweep_at {
+            pending.writes.retain(|_, write| write.strong_count() > 0);
+            pending.sweep_at = 2 * pending.writes.len();
+        }
+        if let Some(same) =
+            pending.writes.get(&request).and_then(Weak::upgrade).filter(|it| it.write == write)
+        {
             return Ok(same.answer.subscribe());
         }
         let (answer, answered) = watch::channel(None);
         let new = Arc::new(PendingWrite { write, until, answer });
-        pending.insert(request, Arc::downgrade(&new));
-        self.writes.try_send(new).map_err(|_| Error::Overloaded {
-            queue: "writes to several shards".to_owned(),
-            retry_after: Duration::from_millis(100),
-        })?;
+        pending.writes.insert(request, Arc::downgrade(&new));
+        self.writes.try_send(new).map_err(|_| overloaded())?;
         Ok(answered)
     }
 
@@ -102,6 +122,14 @@ impl Transactions {
     /// Forgets attempts whose result was never known, after their term has ended.
     pub fn retain(&self, is_in_term: impl Fn(Attempt) -> bool) {
         self.running.locked().attempts.retain(|attempt| is_in_term(*attempt));
+    }
+}
+
+/// The error for a write that has found no turn. It had no effect.
+pub fn overloaded() -> Error {
+    Error::Overloaded {
+        queue: "writes to several shards".to_owned(),
+        retry_after: Duration::from_millis(100),
     }
 }
 

@@ -106,6 +106,8 @@ struct State {
     links: LinkState,
     /// When the narrow link to each node is free again.
     free_at: BTreeMap<NodeId, Instant>,
+    /// The questions about undecided writes that have arrived.
+    attempt_questions: u64,
 }
 
 /// The fate of one message.
@@ -141,6 +143,11 @@ impl Net {
     /// Changes the state of the links.
     pub fn change(&self, change: impl FnOnce(&mut LinkState)) {
         change(&mut self.state().links);
+    }
+
+    /// How many questions about undecided writes the nodes have asked each other.
+    pub fn attempt_questions(&self) -> u64 {
+        self.state().attempt_questions
     }
 
     /// The channel of a node or of the clients.
@@ -331,6 +338,9 @@ impl Connection {
         };
         self.net.trace.log(format_args!("{} → {} {what}", self.from, self.to));
         self.net.watch.request(self.from, self.to, &call.request);
+        if matches!(call.request, Request::Internal(InternalRequest::AttemptState(_))) {
+            self.net.state().attempt_questions += 1;
+        }
         // Writes are not duplicated here, because clients retry them under the same id. If a write was
         // reported as rejected, a second copy must not apply it.
         if self.net.doubles(self.from, self.to) && write.is_none() {

@@ -248,7 +248,9 @@ pub enum StepOutcome {
 pub enum AttemptState {
     /// It may still commit. Ask again later.
     Running,
-    /// It has committed with this timestamp.
+    /// It has committed with this timestamp, and its coordinator still works on it.
+    Finishing(Timestamp),
+    /// It has committed with this timestamp, and has no coordinator. Nodes up to 0.9.0 also answer this for `Finishing`.
     Committed(Timestamp),
     /// It has not committed and never will, or all its changes are finished.
     Ended,
@@ -259,6 +261,7 @@ impl AttemptState {
     /// record looked up *after* it. Otherwise the attempt could commit between the two.
     pub fn of(was_running: bool, committed: Option<Timestamp>) -> AttemptState {
         match committed {
+            Some(timestamp) if was_running => AttemptState::Finishing(timestamp),
             Some(timestamp) => AttemptState::Committed(timestamp),
             None if was_running => AttemptState::Running,
             None => AttemptState::Ended,

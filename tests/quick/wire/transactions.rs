@@ -21,6 +21,7 @@ pub(super) fn requests() -> Vec<Request> {
         InternalRequest::ApplyStep(Box::new(StepRequest { step: Step::Finish(finish), may_wait: true })),
         InternalRequest::ApplyStep(Box::new(StepRequest { step: Step::Protect(protect), may_wait: true })),
         InternalRequest::AttemptState(question("running")),
+        InternalRequest::AttemptState(question("finishing")),
         InternalRequest::AttemptState(question("committed")),
         InternalRequest::AttemptState(question("ended")),
         InternalRequest::HasChanged(vec!["k".into(), "l".into()], Timestamp(8)),
@@ -46,6 +47,7 @@ pub(super) fn outcome(request: &StepRequest) -> InternalResponse {
 pub(super) fn state(question: &AttemptQuestion) -> InternalResponse {
     InternalResponse::AttemptState(match &question.first_key[..] {
         b"running" => AttemptState::Running,
+        b"finishing" => AttemptState::Finishing(Timestamp(3)),
         b"committed" => AttemptState::Committed(Timestamp(4)),
         _ => AttemptState::Ended,
     })

@@ -11,6 +11,7 @@ mod etcd_leases;
 mod expiry;
 mod history;
 mod levels;
+mod overload;
 mod promises;
 mod ranges;
 mod read_replicas;

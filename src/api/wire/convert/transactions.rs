@@ -44,6 +44,7 @@ pub fn question_of(request: v1::AttemptStateRequest) -> Result<AttemptQuestion> 
 pub fn state_out(state: AttemptState) -> v1::AttemptStateResponse {
     match state {
         AttemptState::Running => v1::AttemptStateResponse { running: true, committed: 0 },
+        AttemptState::Finishing(at) => v1::AttemptStateResponse { running: true, committed: at.0 },
         AttemptState::Committed(at) => v1::AttemptStateResponse { running: false, committed: at.0 },
         AttemptState::Ended => v1::AttemptStateResponse { running: false, committed: 0 },
     }

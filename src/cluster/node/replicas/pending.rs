@@ -143,13 +143,16 @@ pub(super) fn writes_overloaded() -> Error {
     }
 }
 
+pub fn is_large(write: &Write) -> bool {
+    write.bytes() + ITEM_BYTES * write.operations().len() >= LARGE_WRITE_BYTES
+}
+
 /// When a large write that still waits for its entry is refused, if its caller waits until `until`. `None` for a small write.
 ///
 /// A few hundred large writes are more work than a shard does within their time limit. A refusal tells the caller that
 /// the write had no effect, while a timeout would leave the outcome unknown.
 pub(super) fn too_late(write: &Write, until: Instant) -> Option<Instant> {
-    let bytes = write.bytes() + ITEM_BYTES * write.operations().len();
-    if bytes < LARGE_WRITE_BYTES {
+    if !is_large(write) {
         return None;
     }
 

@@ -45,7 +45,7 @@ use crate::node::replicas::cluster_clock::ClusterClock;
 use crate::node::replicas::pending::{StepCaller, WriteCaller, fail_writes, finish_steps, finish_writes};
 use crate::raft::{Group, Leadership};
 
-pub use crate::node::replicas::pending::{LargeStep, PendingChange, PendingWrite};
+pub use crate::node::replicas::pending::{LargeStep, PendingChange, PendingWrite, is_large};
 pub(super) use crate::node::replicas::pending::{too_late, writes_overloaded};
 
 /// Full: the write is rejected as Overloaded.

@@ -7,6 +7,8 @@
 //! A write with conditions on ranges protects them and looks at them before that, see `ranges.rs`. It begins with the reads of
 //! `precheck.rs`, and so does a write that has waited for another one.
 //!
+//! Under overload, an attempt first waits for its turn: see `windows.rs`.
+//!
 //! The client gets its answer after the commit. Afterwards the intents become versions. If that fails, `recovery.rs` does
 //! it.
 
@@ -14,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::debug;
 
 use quorate_api::error::{Effect, Error, Result};
@@ -22,13 +24,15 @@ use quorate_api::wire::request::StepRequest;
 use quorate_base::env::rng::Randomness;
 use quorate_base::hlc::OBSERVE_AHEAD_MS_MAX;
 use quorate_base::injected::is_injected;
+use quorate_base::telemetry::{metrics, traffic};
 use quorate_base::types::key::KEY_BYTES_MAX;
 use quorate_base::types::request::{Answered, Write, WriteAnswer, WriteOutcome};
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::transaction::{
     Attempt, Commit, Elsewhere, Finish, Forget, Part, Prepare, Protect, Step, StepOutcome,
 };
-use quorate_base::types::{Key, KeyRange, Timestamp};
+use quorate_base::types::{Key, KeyRange, NodeId, Timestamp};
+use quorate_cluster::node::replicas::proposer::is_large;
 use quorate_cluster::node::replicas::replica::Replica;
 use quorate_cluster::node::replicas::reservations::{Claim, Reserved};
 use quorate_storage::shard::transaction::{Divided, range_of};
@@ -38,7 +42,8 @@ use crate::host_cell::HostCell;
 use crate::keys::transactions::calls::{send_intents, send_step};
 use crate::keys::transactions::precheck;
 use crate::keys::transactions::ranges::{self, Seen};
-use crate::transaction_jobs::{PendingWrite, RunningAttempt};
+use crate::transaction_jobs::{PendingWrite, RunningAttempt, overloaded};
+use crate::windows::Place;
 
 /// The minimum timeout of a step in a shard that is slow but answers. It can outlast the caller's deadline, which covers only
 /// one call. The caller's retry then finds the write in progress, instead of beginning again.
@@ -182,8 +187,13 @@ impl Coordinator<'_> {
             Ok(started) => started,
             Err(error) => return AttemptOutcome::Refused(error),
         };
+        let place = match self.wait_for_turn(&plan).await {
+            Ok(place) => place,
+            Err(error) => return AttemptOutcome::Refused(error),
+        };
+        let first_key = self.write.first_key().clone();
         let unfinished =
-            |running, committed, ranges| UnfinishedAttempt::of(running, committed, self.write, ranges);
+            |running, committed, ranges| UnfinishedAttempt { running, place, committed, first_key, ranges };
 
         let mut intent_ranges = Vec::new();
         let elsewhere = match self.precheck(&plan, has_waited).await {
@@ -219,6 +229,10 @@ impl Coordinator<'_> {
                 };
                 // The commit has removed the range intents in its own shard.
                 intent_ranges.retain(|range| !first.range.covers(range));
+                if !intent_ranges.is_empty() {
+                    metrics::write_crossed();
+                    traffic::write_crossed();
+                }
                 AttemptOutcome::Decided(
                     replica.answer_to(request, outcome),
                     unfinished(running, version, intent_ranges),
@@ -238,6 +252,22 @@ impl Coordinator<'_> {
                 AttemptOutcome::Refused(Error::Unknown { request, reason: error.to_string() })
             }
         }
+    }
+
+    /// Takes a place in the window of another shard's leader. Large writes need none: they wait at these leaders, where small
+    /// ones pass them.
+    async fn wait_for_turn(&self, plan: &AttemptPlan) -> Result<Option<Place>> {
+        if is_large(self.write) || is_injected("crossing-writes-not-limited") {
+            return Ok(None);
+        }
+
+        let keys = plan.divided.others.iter().filter_map(|part| part.keys().next());
+        let keys = keys.chain(plan.ranges.iter().map(|range| &range.start));
+        let leaders: Vec<NodeId> = keys.filter_map(|key| leader_of(self.host, key)).collect();
+        let entered = self.host.transactions.windows.enter(leaders.into_iter(), self.write.id);
+        // The rest of the time is for the steps.
+        let wait_max = self.until.saturating_duration_since(Instant::now()) / 2;
+        timeout(wait_max, entered).await.map_err(|_| overloaded())
     }
 
     /// The result of the write if reads show that it fails. Skips the reads for a write without ranges that has not waited.
@@ -430,27 +460,23 @@ fn check_clocks(replica: &Replica, intent_timestamps: &[Timestamp], took: Durati
     Err(Error::unavailable(replica.group().id(), reason))
 }
 
+fn leader_of(host: &Host, key: &Key) -> Option<NodeId> {
+    host.cluster.router.locate(key).ok()?.leader
+}
+
 /// A decided attempt whose intents are still there.
 pub(super) struct UnfinishedAttempt {
     running: RunningAttempt,
+    place: Option<Place>,
     committed: Option<Timestamp>,
     first_key: Key,
     ranges: Vec<KeyRange>,
 }
 
 impl UnfinishedAttempt {
-    fn of(
-        running: RunningAttempt,
-        committed: Option<Timestamp>,
-        write: &Write,
-        ranges: Vec<KeyRange>,
-    ) -> UnfinishedAttempt {
-        UnfinishedAttempt { running, committed, first_key: write.first_key().clone(), ranges }
-    }
-
     /// Turns the intents into versions, or removes them.
     async fn finish(self, host: &Host) {
-        let UnfinishedAttempt { running, committed, first_key, ranges } = self;
+        let UnfinishedAttempt { running, place, committed, first_key, ranges } = self;
         if ranges.is_empty() {
             return;
         }
@@ -460,23 +486,35 @@ impl UnfinishedAttempt {
         let _finishing = committed.map(|_| running);
 
         let until = Instant::now() + if committed.is_some() { FINISH_MAX } else { CLEAN_UP_MAX };
-        let finished = finish(host, (attempt, first_key), ranges, committed, until).await;
+        let finished = finish(host, (attempt, first_key), ranges, committed, place, until).await;
         if let Err(error) = finished {
             debug!(%attempt, %error, "write not finished in all shards; this is repeated");
         }
     }
 }
 
-/// Finishes the intents of an attempt in all of these ranges, and then removes the commit record.
+/// Finishes the intents of an attempt in all of these ranges, releases its place, and then removes the commit record.
 pub(super) async fn finish(
     host: &Host,
     (attempt, first_key): (Attempt, Key),
     ranges: Vec<KeyRange>,
     committed: Option<Timestamp>,
+    place: Option<Place>,
     until: Instant,
 ) -> Result<()> {
-    let finished = ranges.into_iter().map(|range| finish_range(host, attempt, range, committed, until));
+    // The other time limits are too short to show a slow node.
+    let is_measured = place.is_some() && committed.is_some();
+    let finished = ranges.into_iter().map(|range| async move {
+        let began = Instant::now();
+        let start = range.start.clone();
+        let finished = finish_range(host, attempt, range, committed, until).await;
+        if is_measured && let Some(leader) = leader_of(host, &start) {
+            host.transactions.windows.record_finish(leader, began.elapsed());
+        }
+        finished
+    });
     join_all(finished).await.into_iter().collect::<Result<()>>()?;
+    drop(place);
 
     if committed.is_some() {
         let step = Step::Forget(Forget { attempt, first_key });

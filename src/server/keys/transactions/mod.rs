@@ -27,12 +27,13 @@
 //! | `precheck.rs` | finds out whether a write will fail, before it blocks any key |
 //! | `ranges.rs` | checks conditions on ranges, before the prepares |
 //! | `calls.rs` | sends steps and questions to the leaders of shards, and answers those of other nodes |
-//! | `recovery.rs` | finishes writes that have lost their coordinator |
+//! | `inquiries.rs`, `recovery.rs` | finishes writes that have lost their coordinator |
 
 mod calls;
 mod ranges;
 mod precheck;
 mod coordinator;
+mod inquiries;
 mod recovery;
 
 use std::sync::Arc;

@@ -1,13 +1,15 @@
 //! Finishes writes that have lost their coordinator.
 //!
 //! Each leader looks for commit records that no coordinator here works on, and for intents that have existed for a while.
-//! It asks the leader of the first shard what has become of them.
+//! It asks the leader of the first shard what has become of them. `inquiries.rs` limits these questions.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt;
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
@@ -17,103 +19,172 @@ use quorate_api::wire::request::{AttemptQuestion, KeyRequest, RaiseTimestamp};
 use quorate_base::env::rng::Randomness;
 use quorate_base::env::tasks::TaskResult;
 use quorate_base::hlc::OBSERVE_AHEAD_MS_MAX;
-use quorate_base::types::Timestamp;
 use quorate_base::types::transaction::{Attempt, AttemptState, Finish, Step};
+use quorate_base::types::{Key, Timestamp};
 use quorate_cluster::node::replicas::replica::Replica;
 use quorate_cluster::node::replicas::sweep::Sweep;
+use quorate_storage::mvcc::intent::CommitRecord;
 
 use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::keys::transactions::calls::attempt_state;
 use crate::keys::transactions::coordinator::finish;
+use crate::keys::transactions::inquiries::Inquiries;
 use crate::request::context::Context;
 
 /// Time between two searches while there are undecided writes. An intent is asked about when two searches have met it.
 const BUSY_INTERVAL: Duration = Duration::from_millis(250);
 /// The same when there are none.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
-/// How long one search works on what it has found. The next one continues.
+/// The time limit for one question or one finish. A search begins no further question after this time.
 const WORK_MAX: Duration = Duration::from_millis(500);
-/// Writes that one search works on.
-const WRITES_MAX: usize = 256;
+/// Commit records that one search works on.
+const COMMITS_MAX: usize = 256;
+
+/// The undecided writes in the shards that this node leads.
+#[derive(Default)]
+struct Found {
+    commits: BTreeMap<Attempt, (Key, Arc<CommitRecord>)>,
+    intents: BTreeMap<Attempt, Intents>,
+}
+
+/// The intents of one attempt.
+struct Intents {
+    first_key: Key,
+    /// The shards that have them.
+    replicas: Vec<Replica>,
+}
 
 /// Searches until the node stops.
 pub(crate) async fn recover(node: HostCell, stop: CancellationToken) -> TaskResult {
-    let (mut met, mut sweep) = (BTreeSet::new(), Sweep::default());
+    let mut sweep = Sweep::default();
+    let mut inquiries = Inquiries::default();
+    let mut earlier = Found::default();
     loop {
-        let interval = if met.is_empty() { IDLE_INTERVAL } else { BUSY_INTERVAL };
+        let is_idle = earlier.commits.is_empty() && earlier.intents.is_empty();
         tokio::select! {
             biased;
             () = stop.cancelled() => return Ok(()),
-            () = sleep(interval) => {}
+            () = sleep(if is_idle { IDLE_INTERVAL } else { BUSY_INTERVAL }) => {}
         }
-        if let Ok(host) = node.get() {
-            met = search(host, &met, &mut sweep).await;
-        }
+        let Ok(host) = node.get() else { continue };
+
+        let found = search(host, &mut sweep);
+        host.transactions.retain(|attempt| {
+            let replica = host.replicas.registry.shard(attempt.shard);
+            replica.is_ok_and(|replica| replica.group().leading() == Ok(attempt.term))
+        });
+        tokio::join!(finish_commits(host, &found, &earlier), resolve_intents(host, &found, &mut inquiries));
+
+        // Without the replicas, which may be destroyed before the next search.
+        earlier = found;
+        earlier.intents.values_mut().for_each(|intents| intents.replicas.clear());
     }
 }
 
-/// Works on the writes that `met` contains, and returns all that are undecided in shards led here.
-async fn search(host: &Host, met: &BTreeSet<Attempt>, sweep: &mut Sweep) -> BTreeSet<Attempt> {
-    let until = Instant::now() + WORK_MAX;
-    let (mut now, mut work) = (BTreeSet::new(), Vec::new());
+fn search(host: &Host, sweep: &mut Sweep) -> Found {
+    let mut found = Found::default();
     for replica in sweep.next(&host.replicas.registry) {
         let row = replica.reader().row();
         if row.undecided.is_empty() || !replica.leads() {
             continue;
         }
         sweep.keep(&replica);
+
         for ((first_key, attempt), record) in row.undecided.commits() {
-            now.insert(*attempt);
-            if met.contains(attempt) && !host.transactions.is_running(*attempt) {
-                let write = (*attempt, first_key.clone());
-                let finished = finish(host, write, record.changed.clone(), Some(record.timestamp), until);
-                work.push((*attempt, finished.boxed()));
-            }
+            found.commits.insert(*attempt, (first_key.clone(), Arc::clone(record)));
         }
+
         let of_keys = row.undecided.intents(&row.descriptor.range).map(|(_, intent)| intent);
         let intents = of_keys.chain(row.undecided.ranges().map(|(_, intent)| intent));
-        let intents: BTreeMap<_, _> =
-            intents.map(|intent| (intent.attempt, intent.first_key.clone())).collect();
-        for (attempt, first_key) in intents {
-            now.insert(attempt);
-            if met.contains(&attempt) {
-                let question = AttemptQuestion { attempt, first_key };
-                work.push((attempt, resolve(host, replica.clone(), question, until).boxed()));
-            }
+        let first_keys: BTreeMap<_, _> = intents.map(|intent| (intent.attempt, &intent.first_key)).collect();
+        for (attempt, first_key) in first_keys {
+            let new = || Intents { first_key: first_key.clone(), replicas: Vec::new() };
+            found.intents.entry(attempt).or_insert_with(new).replicas.push(replica.clone());
         }
     }
-    host.transactions.retain(|attempt| {
-        let replica = host.replicas.registry.shard(attempt.shard);
-        replica.is_ok_and(|replica| replica.group().leading() == Ok(attempt.term))
-    });
-    if work.len() > WRITES_MAX {
-        // Writes that wait for a shard without a majority must not fill every search.
-        let first = Randomness.below(work.len() as u64);
-        work.rotate_left(first as usize);
-        work.truncate(WRITES_MAX);
-    }
-    let work = work.into_iter().map(|(attempt, work)| async move {
-        if let Err(error) = work.await {
-            debug!(%attempt, %error, "undecided write not finished; this is repeated");
-        }
-    });
-    // A shard without a majority may not answer. The next search asks it again.
-    let _ = timeout_at(until, join_all(work)).await;
-    now
+    found
 }
 
-/// Finishes the intents of an attempt in one shard.
-async fn resolve(host: &Host, replica: Replica, question: AttemptQuestion, until: Instant) -> Result<()> {
-    let committed =
-        match attempt_state(host, &question, Context::of_node(&host.cluster.access, until)).await? {
-            AttemptState::Running => return Ok(()),
-            AttemptState::Committed(timestamp) => Some(timestamp),
-            AttemptState::Ended => {
-                pass_possible_commit(host, &replica, &question, until).await?;
-                None
-            }
-        };
+/// Finishes the committed writes that two searches have met, and that no coordinator here works on.
+async fn finish_commits(host: &Host, found: &Found, earlier: &Found) {
+    let is_abandoned =
+        |attempt: &Attempt| earlier.commits.contains_key(attempt) && !host.transactions.is_running(*attempt);
+    let mut commits: Vec<_> = found.commits.iter().filter(|(attempt, _)| is_abandoned(attempt)).collect();
+    if commits.len() > COMMITS_MAX {
+        // Writes that wait for a shard without a majority must not fill every search.
+        let first = Randomness.below(commits.len() as u64);
+        commits.rotate_left(first as usize);
+        commits.truncate(COMMITS_MAX);
+    }
+
+    let finished = commits.into_iter().map(|(attempt, (first_key, record))| {
+        let write = (*attempt, first_key.clone());
+        try_once(*attempt, |until| {
+            finish(host, write, record.changed.clone(), Some(record.timestamp), None, until)
+        })
+    });
+    join_all(finished).await;
+}
+
+/// Asks about intents, and finishes those that are decided.
+async fn resolve_intents(host: &Host, found: &Found, inquiries: &mut Inquiries) {
+    let question_about =
+        |attempt| AttemptQuestion { attempt, first_key: found.intents[&attempt].first_key.clone() };
+    let ask = |attempt| {
+        let answer = try_once(attempt, move |until| async move {
+            attempt_state(host, &question_about(attempt), Context::of_node(&host.cluster.access, until)).await
+        });
+        answer.map(move |state| Some((attempt, state?))).boxed()
+    };
+
+    let last_question_at = Instant::now() + WORK_MAX;
+    let met: BTreeSet<Attempt> = found.intents.keys().copied().collect();
+    let mut work: FuturesUnordered<_> = inquiries.begin_search(&met).into_iter().map(ask).collect();
+    while let Some(answer) = work.next().await {
+        let Some((attempt, state)) = answer else { continue };
+        inquiries.record_answer(attempt);
+
+        let is_abandoned = matches!(state, AttemptState::Committed(_) | AttemptState::Ended);
+        if is_abandoned && Instant::now() < last_question_at {
+            work.extend(inquiries.found_abandoned(attempt).into_iter().map(ask));
+        }
+        for replica in &found.intents[&attempt].replicas {
+            let resolved =
+                try_once(attempt, move |until| resolve(host, replica, question_about(attempt), state, until));
+            work.push(resolved.map(|_| None).boxed());
+        }
+    }
+}
+
+/// Runs work with a deadline, since a shard without a majority may not answer. The next search repeats failed work.
+async fn try_once<T, Work>(attempt: Attempt, work: impl FnOnce(Instant) -> Work) -> Option<T>
+where
+    Work: Future<Output = Result<T>>,
+{
+    let until = Instant::now() + WORK_MAX;
+    let result = timeout_at(until, work(until)).await.ok()?;
+    result
+        .inspect_err(|error| debug!(%attempt, %error, "undecided write not finished; this is repeated"))
+        .ok()
+}
+
+/// Finishes the intents of an attempt in one shard, if it is decided.
+async fn resolve(
+    host: &Host,
+    replica: &Replica,
+    question: AttemptQuestion,
+    state: AttemptState,
+    until: Instant,
+) -> Result<()> {
+    let committed = match state {
+        AttemptState::Running => return Ok(()),
+        AttemptState::Finishing(timestamp) | AttemptState::Committed(timestamp) => Some(timestamp),
+        AttemptState::Ended => {
+            pass_possible_commit(host, replica, &question, until).await?;
+            None
+        }
+    };
     let range = replica.reader().descriptor().range;
     replica.step(Step::Finish(Finish { attempt: question.attempt, range, committed })).await.map(drop)
 }

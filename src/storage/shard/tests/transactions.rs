@@ -258,7 +258,9 @@ impl Bank {
         let Question { key, attempt, answer, .. } = self.questions.swap_remove(number);
         let range = KeyRange::of_key(&key);
         match answer {
-            Some(AttemptState::Committed(at)) => self.finish(attempt, range, Some(at)),
+            Some(AttemptState::Committed(at) | AttemptState::Finishing(at)) => {
+                self.finish(attempt, range, Some(at))
+            }
             Some(AttemptState::Ended) => self.finish(attempt, range, None),
             Some(AttemptState::Running) | None => {}
         }
