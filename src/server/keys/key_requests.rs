@@ -203,6 +203,18 @@ async fn with_numbers(
 }
 
 async fn number_at(host: &Host, key: &Key, version: Timestamp, context: Context<'_>) -> Result<i64> {
+    // A forwarded get costs a fraction of a forwarded scan, but finds only the newest value.
+    if host.replicas.registry.shard_of(key).is_err() {
+        let (request, answer_of) =
+            KeyRequest::get(Get { key: key.clone(), read: ReadKind::Linearizable }).split();
+        let newest =
+            attempt(host, &request, context).await.and_then(answer_of).ok().and_then(|(found, _)| found);
+        let written = newest.filter(|newest| newest.version == version);
+        if let Some(number) = written.and_then(|written| number::parse(&written.value)) {
+            return Ok(number);
+        }
+    }
+
     let scan = Scan {
         range: KeyRange::of_key(key),
         keys_max: 1,
