@@ -231,3 +231,10 @@ func (m *loadMeter) count(now time.Time) bool {
 	m.current++
 	return max(m.current, m.previous) >= busyRequestsMin
 }
+
+// recordTime notes how long a successful small request has taken.
+func (d *director) recordTime(took time.Duration) {
+	if d != nil {
+		d.links.usualTime.record(min(took, attemptFirst))
+	}
+}

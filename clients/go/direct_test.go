@@ -371,6 +371,16 @@ func TestSlowLeaderThatAnswersOthersGetsTheWholeAttempt(t *testing.T) {
 	})
 }
 
+func TestLeaderIsKeptDuringASilenceThatIsUsualForAllRequests(t *testing.T) {
+	onBusySite(t, func(t *testing.T, db *Client, s *site) {
+		for range 2 * usualTimeRequests {
+			db.sender.direct.recordTime(time.Second)
+		}
+		s.with(func() { s.delay = 1200 * time.Millisecond })
+		equal(t, s.pathOfPut(db, "slow"), "d")
+	})
+}
+
 func TestAddressIsUsedOnlyAfterAReadyNodeOfTheClusterHasAnswered(t *testing.T) {
 	for _, kind := range []nodeKind{nodeSilent, nodeStopped, nodeCutOff, nodeOfOtherCluster} {
 		onSite(t, "a", DirectAuto, func(t *testing.T, db *Client, s *site) {

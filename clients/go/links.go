@@ -20,6 +20,8 @@ const (
 	// A link that has received nothing for this time during a request is closed. A busy leader keeps answering
 	// other requests, so it gets the whole time of an attempt.
 	linkSilenceMax = 500 * time.Millisecond
+	// The last requests that determine their usual time.
+	usualTimeRequests = 64
 
 	// The pause before an address is tried again. It doubles with each failure in a row.
 	linkPauseFirst = 4 * time.Second
@@ -41,10 +43,23 @@ type links struct {
 	newTransport linkFactory
 	log          *slog.Logger
 	tasks        sync.WaitGroup
+	usualTime    usualTime
 
 	mu       sync.Mutex
 	active   map[string]*link
 	failures map[string]linkFailures
+}
+
+// usualTime is the moving average of the time that successful requests take, on any way.
+type usualTime struct{ nanoseconds atomic.Int64 }
+
+func (u *usualTime) record(took time.Duration) {
+	u.nanoseconds.Add((int64(took) - u.nanoseconds.Load()) / usualTimeRequests)
+}
+
+// silenceMax grows under overload, when answers come late and in bursts. Leaving the leaders would then add to their load.
+func (u *usualTime) silenceMax() time.Duration {
+	return max(linkSilenceMax, 2*time.Duration(u.nanoseconds.Load()))
 }
 
 // linkFailures are those of an address since its last link that has worked for some time.
@@ -58,6 +73,7 @@ type link struct {
 	address   string
 	cluster   []byte
 	transport linkTransport
+	usualTime *usualTime
 	end       context.CancelFunc
 	life      context.Context
 
@@ -102,7 +118,7 @@ func (ls *links) getOrStart(address string, cluster []byte) *link {
 		return nil
 	}
 
-	l := &link{address: address, cluster: cluster, transport: ls.newTransport(address, cluster)}
+	l := &link{address: address, cluster: cluster, transport: ls.newTransport(address, cluster), usualTime: &ls.usualTime}
 	l.life, l.end = context.WithCancel(ls.life)
 	ls.active[address] = l
 	ls.tasks.Go(func() { ls.run(l) })
@@ -192,12 +208,13 @@ func (l *link) call(ctx context.Context, m *method, request []byte) ([][]byte, *
 func (l *link) endIfSilent(isDone *atomic.Bool) {
 	for !isDone.Load() {
 		quiet := l.transport.quietTime(l.address)
-		if quiet >= linkSilenceMax {
+		limit := l.usualTime.silenceMax()
+		if quiet >= limit {
 			l.end()
 			return
 		}
 		select {
-		case <-time.After(linkSilenceMax - quiet):
+		case <-time.After(min(limit-quiet, linkSilenceMax)):
 		case <-l.life.Done():
 			return
 		}

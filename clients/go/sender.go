@@ -128,7 +128,11 @@ func send[R any](ctx context.Context, s *sender, r request, isComplete func(*R) 
 			}
 		}
 	}
+	began := time.Now()
 	f := s.repeat(ctx, lane, limit, try, func() (bool, *failure) { return s.tryLeader(ctx, &r, try) })
+	if f == nil && lane == s.small {
+		s.direct.recordTime(time.Since(began))
+	}
 	return responses, f
 }
 
