@@ -46,11 +46,11 @@ pub(super) fn split_key(draft: &Draft<'_>, shard: &ShardView) -> Result<SplitKey
     Ok(SplitKey { left_percent: (100.0 * best.left / best.total()) as u64, key: best.key })
 }
 
-/// Whether both halves could get nodes of their own, beside those of the other shards that are at least as heavy as a half.
+/// Whether there are enough nodes to give each half its own, beside those that the load of the other shards needs.
 fn can_separate_halves(draft: &Draft<'_>, shard: &ShardView) -> bool {
-    let half = draft.load(shard).leader / 2;
-    let heavy_shards = draft.view.shards.values().filter(|other| draft.load(other).leader >= half.max(1));
-    heavy_shards.count() < draft.separate_shards_max(shard)
+    let half = draft.load(shard).leader.max(1) as f64 / 2.0;
+    let all: u64 = draft.view.shards.values().map(|other| draft.load(other).leader).sum();
+    (all as f64 / half).round() <= draft.separate_shards_max(shard) as f64
 }
 
 /// A key that divides the operations now and also did so in the earlier sample.
