@@ -60,7 +60,7 @@ fn a_crowd_of_crossing_writes_waits_and_causes_no_further_work() {
         let figures = format!("{writes} writes/s, {questions} questions/s, at most {intents_max} intents");
         println!("{figures}");
         assert!(intents_max < CLIENT_COUNT / 2, "all waiting writes have begun: {figures}");
-        assert!(questions <= 20, "questions about intents grow with the load: {figures}");
+        assert!(questions <= 10, "questions about intents grow with the load: {figures}");
         assert!(writers.try_join_next().is_none() && writes >= 80, "writes fail or are slow: {figures}");
     });
 }

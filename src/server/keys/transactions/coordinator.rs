@@ -51,9 +51,10 @@ const SLOW_STEP_TIME: Duration = Duration::from_secs(8);
 /// `SLOW_STEP_TIME` applies only if the caller has this much time left. With less, the caller could not learn that a shard is
 /// silent, so it gets a refusal before its deadline instead.
 const PATIENT_FROM: Duration = Duration::from_millis(1_600);
-/// How long the coordinator tries to finish a committed write. Then `recovery.rs` continues.
+/// How long the coordinator tries to finish an attempt whose shards have all answered. Then `recovery.rs` continues. With
+/// less, a busy shard would keep the intents of a blocked attempt, and these would block the next one.
 const FINISH_MAX: Duration = Duration::from_secs(2);
-/// The same for the intents of an attempt that has not committed, before the next one begins.
+/// The same for an attempt that has failed, perhaps at a silent shard.
 const CLEAN_UP_MAX: Duration = Duration::from_millis(250);
 /// The first pause after another write was in the way is random, up to this time.
 const PAUSE_FIRST: Duration = Duration::from_millis(5);
@@ -75,7 +76,7 @@ pub(super) async fn coordinate(node: HostCell, pending: Arc<PendingWrite>) {
     // A caller that has given up repeats the write with the same id.
     answer.send_replace(Some(result));
     if let Some(unfinished) = unfinished {
-        unfinished.finish(host).await;
+        unfinished.finish(host, FINISH_MAX).await;
     }
 }
 
@@ -209,7 +210,9 @@ impl Coordinator<'_> {
             }
             Ok(prepared) => prepared,
             Err(outcome) => {
-                unfinished(running, None, intent_ranges).finish(self.host).await;
+                let is_blocked = matches!(outcome, AttemptOutcome::Blocked);
+                let time_max = if is_blocked { self.time_to_clean_up() } else { CLEAN_UP_MAX };
+                unfinished(running, None, intent_ranges).finish(self.host, time_max).await;
                 return outcome;
             }
         };
@@ -239,11 +242,11 @@ impl Coordinator<'_> {
                 )
             }
             Ok(_) => {
-                unfinished(running, None, intent_ranges).finish(self.host).await;
+                unfinished(running, None, intent_ranges).finish(self.host, self.time_to_clean_up()).await;
                 AttemptOutcome::Blocked
             }
             Err(error) if error.effect() == Effect::None => {
-                unfinished(running, None, intent_ranges).finish(self.host).await;
+                unfinished(running, None, intent_ranges).finish(self.host, self.time_to_clean_up()).await;
                 AttemptOutcome::Refused(error)
             }
             Err(error) => {
@@ -252,6 +255,11 @@ impl Coordinator<'_> {
                 AttemptOutcome::Refused(Error::Unknown { request, reason: error.to_string() })
             }
         }
+    }
+
+    /// The time for removing intents in shards that have just answered. The caller waits meanwhile.
+    fn time_to_clean_up(&self) -> Duration {
+        (self.until.saturating_duration_since(Instant::now()) / 4 * 3).clamp(CLEAN_UP_MAX, FINISH_MAX)
     }
 
     /// Takes a place in the window of another shard's leader. Large writes need none: they wait at these leaders, where small
@@ -475,7 +483,7 @@ pub(super) struct UnfinishedAttempt {
 
 impl UnfinishedAttempt {
     /// Turns the intents into versions, or removes them.
-    async fn finish(self, host: &Host) {
+    async fn finish(self, host: &Host, time_max: Duration) {
         let UnfinishedAttempt { running, place, committed, first_key, ranges } = self;
         if ranges.is_empty() {
             return;
@@ -485,7 +493,7 @@ impl UnfinishedAttempt {
         // Without a commit, other nodes may remove the intents too.
         let _finishing = committed.map(|_| running);
 
-        let until = Instant::now() + if committed.is_some() { FINISH_MAX } else { CLEAN_UP_MAX };
+        let until = Instant::now() + time_max;
         let finished = finish(host, (attempt, first_key), ranges, committed, place, until).await;
         if let Err(error) = finished {
             debug!(%attempt, %error, "write not finished in all shards; this is repeated");
@@ -502,7 +510,7 @@ pub(super) async fn finish(
     place: Option<Place>,
     until: Instant,
 ) -> Result<()> {
-    // The other time limits are too short to show a slow node.
+    // Without a commit, the time limit can be too short to show a slow node.
     let is_measured = place.is_some() && committed.is_some();
     let finished = ranges.into_iter().map(|range| async move {
         let began = Instant::now();

@@ -1,8 +1,8 @@
 //! Decides about which intents `recovery.rs` asks. Pure.
 //!
 //! Under overload all intents are old, although their coordinators still work on them. A question costs more than a step, so
-//! asking about each one would slow the steps further, until no write ends. So a search begins with a few questions, and
-//! asks more only for each answer that shows an *abandoned* attempt: one that no coordinator will finish.
+//! asking about each one would slow the steps further, until no write ends. So a search begins with one question for
+//! each coordinator, and asks more only for each answer that shows an *abandoned* attempt: one that no coordinator will finish.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,93 +10,89 @@ use quorate_base::injected::is_injected;
 use quorate_base::types::ShardId;
 use quorate_base::types::transaction::Attempt;
 
-/// The questions with which a search begins, and the further ones for each abandoned attempt.
+/// The coordinators with which a search begins, and the further questions for each abandoned attempt.
 const QUESTIONS_AT_ONCE: usize = 8;
 /// The questions of one search. The next one continues.
 const QUESTIONS_MAX: usize = 256;
+
+/// The first shard of an attempt, and the term of its leader.
+type Coordinator = (ShardId, u64);
 
 /// The attempts with intents in the shards that this node leads.
 #[derive(Default)]
 pub(super) struct Inquiries {
     search_number: u64,
-    known: BTreeMap<Attempt, Known>,
-    /// The attempts about which the present search may still ask, the most urgent first.
+    /// For each attempt, the search that has first met it, or has last asked about it.
+    known: BTreeMap<Attempt, u64>,
+    /// For each coordinator with such attempts, the search that has last asked it.
+    asked_in: BTreeMap<Coordinator, u64>,
+    /// The coordinators that have not answered since their last question.
+    silent: BTreeSet<Coordinator>,
+    /// The attempts about which the present search may still ask, those that have waited longest first.
     waiting: Vec<Attempt>,
-    asked: usize,
-}
-
-#[derive(Clone, Copy)]
-struct Known {
-    /// The search that has first met the attempt, or has last asked about it.
-    since: u64,
-    has_failed: bool,
+    questions: usize,
 }
 
 impl Inquiries {
     /// Begins a search that has met these attempts. Returns its first questions. An attempt must have been met twice.
     pub(super) fn begin_search(&mut self, met: &BTreeSet<Attempt>) -> Vec<Attempt> {
         self.search_number += 1;
-        self.asked = 0;
+        self.questions = 0;
+
+        let coordinators: BTreeSet<Coordinator> = met.iter().copied().map(coordinator).collect();
+        self.asked_in.retain(|it, _| coordinators.contains(it));
+        self.silent.retain(|it| coordinators.contains(it));
         self.known.retain(|attempt, _| met.contains(attempt));
-        self.waiting = self.in_order();
+        self.waiting = self.known.keys().copied().collect();
+        self.waiting.sort_by_key(|attempt| self.known[attempt]);
         for attempt in met {
-            self.known.entry(*attempt).or_insert(Known { since: self.search_number, has_failed: false });
+            self.known.entry(*attempt).or_insert(self.search_number);
         }
 
         if is_injected("each-intent-asked-about") {
-            return self.take(QUESTIONS_MAX, |_, _| true);
+            return self.take(QUESTIONS_MAX, |_| true);
         }
-        // Questions to a shard without a majority fail each time, and must not displace the others.
-        let failed = self.take(QUESTIONS_AT_ONCE, |_, known| known.has_failed);
-        [failed, self.take(QUESTIONS_AT_ONCE, |_, known| !known.has_failed)].concat()
+        let next = self.next_coordinators().into_iter();
+        next.flat_map(|next| self.take(1, |attempt| coordinator(attempt) == next)).collect()
     }
 
     /// Returns further questions, first those about the same coordinator.
     pub(super) fn found_abandoned(&mut self, abandoned: Attempt) -> Vec<Attempt> {
-        let mut more =
-            self.take(QUESTIONS_AT_ONCE, |attempt, _| coordinator(attempt) == coordinator(abandoned));
-        more.extend(self.take(QUESTIONS_AT_ONCE - more.len(), |_, _| true));
+        let mut more = self.take(QUESTIONS_AT_ONCE, |attempt| coordinator(attempt) == coordinator(abandoned));
+        more.extend(self.take(QUESTIONS_AT_ONCE - more.len(), |_| true));
         more
     }
 
-    /// Until this call, a question counts as failed.
     pub(super) fn record_answer(&mut self, attempt: Attempt) {
-        if let Some(known) = self.known.get_mut(&attempt) {
-            known.has_failed = false;
-        }
+        self.silent.remove(&coordinator(attempt));
     }
 
-    /// The coordinators take turns. Each one begins with the attempt that has waited longest for a question.
-    fn in_order(&self) -> Vec<Attempt> {
-        let mut by_age: Vec<(u64, Attempt)> =
-            self.known.iter().map(|(attempt, it)| (it.since, *attempt)).collect();
-        by_age.sort_unstable();
+    /// The coordinators take turns. Those of shards without a majority never answer, so they must not displace the others.
+    fn next_coordinators(&self) -> Vec<Coordinator> {
+        let waiting: BTreeSet<Coordinator> = self.waiting.iter().copied().map(coordinator).collect();
+        let mut in_turn = Vec::from_iter(waiting);
+        in_turn.sort_by_key(|it| self.asked_in.get(it));
 
-        let mut counts: BTreeMap<(ShardId, u64), usize> = BTreeMap::new();
-        let mut ranked = Vec::new();
-        for (since, attempt) in by_age {
-            let rank = counts.entry(coordinator(attempt)).or_default();
-            ranked.push((*rank, since, attempt));
-            *rank += 1;
-        }
-        ranked.sort_unstable();
-        ranked.into_iter().map(|(_, _, attempt)| attempt).collect()
+        let (silent, others): (Vec<_>, Vec<_>) = in_turn.into_iter().partition(|it| self.silent.contains(it));
+        [silent, others].into_iter().flat_map(|part| part.into_iter().take(QUESTIONS_AT_ONCE)).collect()
     }
 
-    fn take(&mut self, count: usize, is_wanted: impl Fn(Attempt, Known) -> bool) -> Vec<Attempt> {
-        let count = count.min(QUESTIONS_MAX - self.asked);
-        let wanted = self.waiting.extract_if(.., |attempt| is_wanted(*attempt, self.known[attempt]));
-        let taken: Vec<Attempt> = wanted.take(count).collect();
+    fn take(&mut self, count: usize, is_wanted: impl Fn(Attempt) -> bool) -> Vec<Attempt> {
+        let count = count.min(QUESTIONS_MAX - self.questions);
+        let taken: Vec<Attempt> =
+            self.waiting.extract_if(.., |attempt| is_wanted(*attempt)).take(count).collect();
 
-        self.asked += taken.len();
+        self.questions += taken.len();
         for attempt in &taken {
-            self.known.insert(*attempt, Known { since: self.search_number, has_failed: true });
+            self.known.insert(*attempt, self.search_number);
+            self.asked_in.insert(coordinator(*attempt), self.search_number);
+            self.silent.insert(coordinator(*attempt));
         }
         taken
     }
 }
 
-fn coordinator(attempt: Attempt) -> (ShardId, u64) {
+fn coordinator(attempt: Attempt) -> Coordinator {
     (attempt.shard, attempt.term)
 }
 
@@ -131,8 +127,7 @@ mod tests {
         let mut met: BTreeSet<Attempt> = attempts(1, 1_000).chain(attempts(2, 1_000)).collect();
         assert_eq!(search(&mut inquiries, &mut met), [0, 0, 0]);
         for _ in 0..20 {
-            let questions: usize = search(&mut inquiries, &mut met).iter().sum();
-            assert!((QUESTIONS_AT_ONCE..=2 * QUESTIONS_AT_ONCE).contains(&questions), "{questions}");
+            assert_eq!(search(&mut inquiries, &mut met), [1, 1, 0]);
         }
 
         met.extend(attempts(3, 200));
@@ -143,7 +138,7 @@ mod tests {
     #[test]
     fn each_attempt_of_a_working_coordinator_gets_its_turn() {
         let mut inquiries = Inquiries::default();
-        let met: BTreeSet<Attempt> = attempts(1, 40).collect();
+        let met: BTreeSet<Attempt> = attempts(1, 5).collect();
         let mut asked = BTreeSet::new();
         for _ in 0..6 {
             for attempt in inquiries.begin_search(&met) {

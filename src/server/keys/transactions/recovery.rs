@@ -24,6 +24,8 @@ use quorate_base::types::{Key, Timestamp};
 use quorate_cluster::node::replicas::replica::Replica;
 use quorate_cluster::node::replicas::sweep::Sweep;
 use quorate_storage::mvcc::intent::CommitRecord;
+use quorate_storage::shard::Row;
+use quorate_storage::shard::undecided::KeyIntent;
 
 use crate::host::Host;
 use crate::host_cell::HostCell;
@@ -95,15 +97,24 @@ fn search(host: &Host, sweep: &mut Sweep) -> Found {
             found.commits.insert(*attempt, (first_key.clone(), Arc::clone(record)));
         }
 
-        let of_keys = row.undecided.intents(&row.descriptor.range).map(|(_, intent)| intent);
-        let intents = of_keys.chain(row.undecided.ranges().map(|(_, intent)| intent));
-        let first_keys: BTreeMap<_, _> = intents.map(|intent| (intent.attempt, &intent.first_key)).collect();
+        let first_keys: BTreeMap<_, _> =
+            intents_in(&row).map(|intent| (intent.attempt, &intent.first_key)).collect();
         for (attempt, first_key) in first_keys {
             let new = || Intents { first_key: first_key.clone(), replicas: Vec::new() };
             found.intents.entry(attempt).or_insert_with(new).replicas.push(replica.clone());
         }
     }
     found
+}
+
+/// Those of keys and those of ranges.
+fn intents_in(row: &Row) -> impl Iterator<Item = &KeyIntent> {
+    let of_keys = row.undecided.intents(&row.descriptor.range).map(|(_, intent)| intent);
+    of_keys.chain(row.undecided.ranges().map(|(_, intent)| intent))
+}
+
+fn has_intents(replica: &Replica, attempt: Attempt) -> bool {
+    intents_in(&replica.reader().row()).any(|intent| intent.attempt == attempt)
 }
 
 /// Finishes the committed writes that two searches have met, and that no coordinator here works on.
@@ -145,11 +156,15 @@ async fn resolve_intents(host: &Host, found: &Found, inquiries: &mut Inquiries) 
         let Some((attempt, state)) = answer else { continue };
         inquiries.record_answer(attempt);
 
-        let is_abandoned = matches!(state, AttemptState::Committed(_) | AttemptState::Ended);
+        // The coordinator may have finished the attempt while the question was on its way.
+        let replicas = found.intents[&attempt].replicas.iter();
+        let replicas: Vec<&Replica> = replicas.filter(|replica| has_intents(replica, attempt)).collect();
+        let is_abandoned =
+            !replicas.is_empty() && matches!(state, AttemptState::Committed(_) | AttemptState::Ended);
         if is_abandoned && Instant::now() < last_question_at {
             work.extend(inquiries.found_abandoned(attempt).into_iter().map(ask));
         }
-        for replica in &found.intents[&attempt].replicas {
+        for replica in replicas {
             let resolved =
                 try_once(attempt, move |until| resolve(host, replica, question_about(attempt), state, until));
             work.push(resolved.map(|_| None).boxed());
