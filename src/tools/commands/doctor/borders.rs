@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use quorate_base::types::node::Duty;
 use quorate_base::types::outliers::BUSY_PERCENT;
 use quorate_base::types::overview::ShardOverview;
 use quorate_base::types::rule::bounds_inside;
@@ -9,10 +10,10 @@ use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{KeyRange, NodeId};
 
 use crate::commands::admin::crossings::{CrossedShards, Crossings, listed_borders};
-use crate::commands::doctor::finding::{Finding, Kind};
+use crate::commands::doctor::finding::{Finding, Kind, percent};
 use crate::commands::doctor::observations::{Observations, Placement, leading_node};
 
-/// With this share of crossing writes, shards have about half as much work again as one shard.
+/// With this share of crossing writes, among the writes and among all operations, shards have about half as much work again as one shard.
 const CROSSING_PERCENT_MIN: u64 = 25;
 /// Fewer crossing writes per second cost too little to matter.
 const PER_SECOND_MIN: u64 = 20;
@@ -34,7 +35,16 @@ pub(super) fn costly_borders<'a>(seen: &'a Observations, placement: &'a Placemen
     let inspections = seen.recent().iter().flat_map(|round| round.inspections.values());
     let mut crossed = Crossings::of(shards, inspections, seen.recent().len()).crossed_shards();
     crossed.retain(|it| it.percent >= CROSSING_PERCENT_MIN && it.per_second >= PER_SECOND_MIN);
+    crossed.retain(|it| !is_mostly_read(placement, it));
     crossed
+}
+
+/// Such shards gain from their borders, and placement would split them again.
+fn is_mostly_read(placement: &Placement, crossed: &CrossedShards<'_>) -> bool {
+    let shards = placement.overview.shards.iter().filter(|known| crossed.contains(known.shard.id));
+    let operations: u64 = shards.filter_map(|known| Some(known.report.as_ref()?.load.operations)).sum();
+    // A crossing write is an operation in at least two shards.
+    percent(2 * crossed.per_second, operations.max(1)) < CROSSING_PERCENT_MIN
 }
 
 /// Borders that must stay are a problem only for a busy node.
@@ -45,7 +55,9 @@ fn finding(seen: &Observations, placement: &Placement, crossed: &CrossedShards<'
     let next_step = match obstacle(seen, placement, &shards) {
         None => {
             let commands = merge_commands(seen, placement, &crossed.shards).join("\n     ");
-            format!("{COMMON_PREFIX} Or merge the shards:\n     {commands}")
+            let is_off = seen.policy.merge_bytes.is_none();
+            let warning = if is_off { ", and turn merging on again for all shards" } else { "" };
+            format!("{COMMON_PREFIX} Or merge the shards{warning}:\n     {commands}")
         }
         Some(obstacle) if has_busy_leader(seen, &shards) => {
             format!("{COMMON_PREFIX} The shards cannot be merged, because {obstacle}.")
@@ -55,7 +67,7 @@ fn finding(seen: &Observations, placement: &Placement, crossed: &CrossedShards<'
 
     let first = crossed.shards.first()?.id;
     let last = crossed.shards.last()?.id;
-    let example = crossed.example_text().map(|keys| format!(" One of them has the keys {keys}."));
+    let example = crossed.example_text().map(|keys| format!(" For example, one write has the keys {keys}."));
     Some(Finding {
         kind: Kind::CrossingWrites,
         nodes: Vec::new(),
@@ -64,7 +76,7 @@ fn finding(seen: &Observations, placement: &Placement, crossed: &CrossedShards<'
             crossed.percent
         ),
         evidence: format!(
-            "These are {} per second, and each costs at least three times as much as in one shard. Borders: {}.{}",
+            "These are about {} writes per second, with their repetitions. Each costs at least three times as much as in one shard. Borders: {}.{}",
             crossed.per_second,
             listed_borders(&crossed.borders),
             example.unwrap_or_default()
@@ -89,6 +101,12 @@ fn obstacle(seen: &Observations, placement: &Placement, shards: &[&ShardOverview
     }
     if bounds_inside(&placement.overview.rules, &range).next().is_some() {
         return Some("they have different placement rules".to_owned());
+    }
+
+    let mut nodes = shards.iter().flat_map(|known| &known.shard.replicas).map(|replica| replica.node);
+    let is_in_service = |node: NodeId| seen.last().reporting(node).is_some_and(|it| it.duty == Duty::Serve);
+    if let Some(node) = nodes.find(|node| !is_in_service(*node)) {
+        return Some(format!("{} does not report or is not in service", seen.name(node)));
     }
 
     let sizes = || shards.iter().filter_map(|shard| shard.report.as_ref()).map(|report| report.size);
@@ -124,7 +142,7 @@ fn merge_commands(seen: &Observations, placement: &Placement, shards: &[&ShardDe
         commands.push("placement resume".to_owned());
     }
 
-    commands.extend(shards[1..].iter().map(|_| format!("shard merge {}", first.id)));
+    commands.extend(shards[1..].iter().map(|shard| format!("shard merge {} --with {}", first.id, shard.id)));
     commands.into_iter().map(|command| format!("quorate {command}")).collect()
 }
 

@@ -201,11 +201,14 @@ fn peaks_elections_and_a_node_behind_a_tunnel_are_no_findings() {
 /// Splits the shard at `p`, and puts the right one on n2, n3 and n4. Three of four writes have a key in each.
 fn cross_border(round: &mut Round) {
     let shards = &mut round.placed().overview.shards;
+    shards[0].report.as_mut().unwrap().load.operations = 400;
     let mut right = shards[0].clone();
     right.shard.id = ShardId(2);
     right.shard.replicas[0].node = NodeId(4);
     (shards[0].shard.range, right.shard.range) = KeyRange::ALL.split_at("p".into()).unwrap();
     shards.push(right);
+    let nodes = &mut round.placed().overview.nodes;
+    nodes.push(NodeOverview { member: member(NodeId(4)), ..nodes[0].clone() });
 
     let mut crossing = WrittenShards::new(vec![SHARD, ShardId(2)], 300);
     crossing.example = ["email/7", "user/1"].map(|key| SampledKey::new(None, key.into())).into();
@@ -219,16 +222,32 @@ fn a_border_that_many_writes_cross_is_named_with_the_commands_that_remove_it() {
         output(|round, _| cross_border(round)),
         "\
 1. 75 % of the writes to the shards from s1 to s2 cross a border.
-   These are 300 per second, and each costs at least three times as much as in one shard. Borders: between s1 and s2 at p (75 %). \
-One of them has the keys email/7 and user/1.
+   These are about 300 writes per second, with their repetitions. Each costs at least three times as much as in one shard. Borders: between s1 and s2 at p (75 %). \
+For example, one write has the keys email/7 and user/1.
    Give keys that are written together a common prefix, such as the id of their customer. Or merge the shards:
      quorate placement pause
      quorate shard add-replica s2 --node n1
      quorate shard remove-replica s2 --id --node n4
      quorate placement resume
-     quorate shard merge s1
+     quorate shard merge s1 --with s2
 "
     );
+}
+
+#[test]
+fn no_merge_is_advised_with_a_silent_node_or_mostly_reads() {
+    let silent = output(|round, _| {
+        cross_border(round);
+        round.stop(1);
+        round.on(2).writes = vec![WrittenShards::new(vec![SHARD, ShardId(2)], 300)];
+    });
+    assert!(!silent.contains("add-replica"), "{silent}");
+
+    let mostly_reads = output(|round, _| {
+        cross_border(round);
+        round.placed().overview.shards[0].report.as_mut().unwrap().load.operations = 3_000;
+    });
+    assert_eq!(mostly_reads, HEALTHY);
 }
 
 #[test]

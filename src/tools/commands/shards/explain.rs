@@ -110,7 +110,7 @@ fn sample_lines(busiest: &Busiest, crossed: Option<&CrossedShards<'_>>) -> Vec<S
         lines.push(format!("writes that cross a border: {}", listed_borders(&crossed.borders)));
         lines.extend(crossed.example_text().map(|keys| format!("  for example {keys}")));
         lines.push(
-            "  give such keys a common prefix, or merge the shards as `quorate doctor` shows".to_owned(),
+            "  give such keys a common prefix, outside of hash keyspaces; `quorate doctor` shows whether a merge helps".to_owned(),
         );
     }
     lines

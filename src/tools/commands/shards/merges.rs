@@ -8,10 +8,11 @@ use tokio::time::Instant;
 
 use quorate_api::wire::request::OverviewQuery;
 use quorate_base::types::access::Level;
+use quorate_base::types::key::merged;
 use quorate_base::types::operator::Goal;
 use quorate_base::types::overview::{Arrangement, OperatorOverview, Overview};
 use quorate_base::types::shard::ShardDescriptor;
-use quorate_base::types::{ShardId, Timestamp};
+use quorate_base::types::{KeyRange, ShardId, Timestamp};
 use quorate_client::Admin;
 use quorate_client::admin::ShardView;
 
@@ -20,6 +21,7 @@ use crate::commands::admin::cluster::ask_nodes;
 use crate::commands::admin::nodes::Nodes;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{EXIT_BAD_INPUT, Failure};
+use crate::commands::common::text;
 use crate::commands::common::waiting::POLL_INTERVAL;
 use crate::commands::shards::manual_operators;
 use crate::commands::shards::target::TargetArgs;
@@ -46,10 +48,14 @@ An argument that looks like a shard ID, such as s5, is one unless --key, --base6
 
 Example:
   quorate shard merge s5
+  quorate shard merge s5 --with s9
   quorate shard merge user/4711 --no-wait")]
 pub struct MergeArgs {
     #[command(flatten)]
     target: TargetArgs,
+    /// Merge only if this shard is the right neighbor; succeed if it no longer exists, as after an automatic merge
+    #[arg(long, value_name = "SHARD", value_parser = text::decode_shard)]
+    with: Option<ShardId>,
     /// Return when the merge is recorded, without waiting for its end
     #[arg(long)]
     no_wait: bool,
@@ -67,8 +73,23 @@ pub async fn run(args: MergeArgs, context: &Context) -> Result<(), Failure> {
     args.target.check()?;
     let admin = context.admin()?;
     let cluster = ask_nodes(&admin, context).await?;
-    let pair = pair(&cluster.shards(), args.target.find(&cluster)?)?;
-    let (left, right) = (pair.left, pair.right.id);
+    let shards = cluster.shards();
+    let left = args.target.find(&cluster)?;
+    if let Some(right) = args.with.filter(|right| is_gone(&shards, *right)) {
+        let object = json!({ "shard": left.to_string(), "right": right.to_string(), "merged": true });
+        return context.print_result(
+            object,
+            &format!("{right} does not exist, or was merged already; nothing was changed"),
+        );
+    }
+
+    let pair = pair(&shards, left)?;
+    let right = pair.right.id;
+    if let Some(wanted) = args.with.filter(|wanted| *wanted != right) {
+        let reason = format!("the right neighbor of {left} is {right}, not {wanted}; nothing was changed");
+        return Err(Failure::bad_input(reason));
+    }
+
     let started = Instant::now();
     let requested = request(&pair, started, &admin, context).await?;
     let object = |is_merged: bool| json!({ "shard": left.to_string(), "right": right.to_string(), "merged": is_merged });
@@ -80,6 +101,12 @@ pub async fn run(args: MergeArgs, context: &Context) -> Result<(), Failure> {
         check(&pair, since, &ended, &admin, context).await?;
     }
     context.print_result(object(true), &format!("merged {right} into {left}"))
+}
+
+/// Whether other shards are known for all keys. Otherwise the shard may be on nodes that do not answer.
+fn is_gone(shards: &[ShardView], id: ShardId) -> bool {
+    let others = shards.iter().filter(|view| view.shard.id != id).map(|view| view.shard.range.clone());
+    merged(others) == [KeyRange::ALL]
 }
 
 /// Requests the merge when no other change is in its way, or at the time limit. Returns placement's time before the
@@ -221,7 +248,6 @@ fn is_one(shards: &[ShardView], pair: &Pair) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_base::types::KeyRange;
     use quorate_base::types::shard::Epoch;
 
     fn shard(id: u64, start: &'static str, end: &'static str) -> ShardView {
@@ -251,6 +277,14 @@ mod tests {
         let apart = pair(&[shard(1, "", "g"), shard(3, "m", "")], ShardId(1));
         let error = apart.unwrap_err().to_string();
         assert_eq!(error, "no reachable node has the right neighbor of s1");
+    }
+
+    #[test]
+    fn a_shard_is_gone_only_if_others_have_all_keys() {
+        let shards = [shard(1, "", "g"), shard(3, "g", "")];
+        assert!(is_gone(&shards, ShardId(2)));
+        assert!(!is_gone(&shards, ShardId(3)));
+        assert!(!is_gone(&shards[..1], ShardId(3)));
     }
 
     #[test]
