@@ -23,6 +23,8 @@ type site struct {
 	// refusals has the answer of a node to each get and write.
 	refusals map[string]*failure
 	delay    time.Duration // of the requests for the key "slow"
+	// healthDelay is that of health checks.
+	healthDelay time.Duration
 
 	attempts []siteAttempt
 	lookups  int
@@ -152,6 +154,8 @@ func (l *siteLink) call(ctx context.Context, address string, m *method, request 
 		wait = time.Hour
 	} else if m != methodLocate && strings.Contains(string(request), "slow") {
 		wait = l.delay
+	} else if m == methodHealth {
+		wait += l.healthDelay
 	}
 	l.mu.Unlock()
 
@@ -362,7 +366,7 @@ func TestSilentLeaderDelaysOneWriteByHalfASecond(t *testing.T) {
 
 func TestSlowLeaderThatAnswersOthersGetsTheWholeAttempt(t *testing.T) {
 	onBusySite(t, func(t *testing.T, db *Client, s *site) {
-		s.with(func() { s.delay = 1500 * time.Millisecond })
+		s.with(func() { s.delay, s.healthDelay = 1500*time.Millisecond, time.Hour })
 		path := s.path(func() {
 			go db.Put(t.Context(), "slow", nil)
 			keepBusy(db, 2*time.Second, "x")
@@ -371,12 +375,19 @@ func TestSlowLeaderThatAnswersOthersGetsTheWholeAttempt(t *testing.T) {
 	})
 }
 
+func TestLeaderAtWhichTheOnlyRequestWaitsIsKept(t *testing.T) {
+	onBusySite(t, func(t *testing.T, db *Client, s *site) {
+		s.with(func() { s.delay = 1500 * time.Millisecond })
+		equal(t, s.pathOfPut(db, "slow"), "d")
+	})
+}
+
 func TestLeaderIsKeptDuringASilenceThatIsUsualForAllRequests(t *testing.T) {
 	onBusySite(t, func(t *testing.T, db *Client, s *site) {
 		for range 2 * usualTimeRequests {
 			db.sender.direct.recordTime(time.Second)
 		}
-		s.with(func() { s.delay = 1200 * time.Millisecond })
+		s.with(func() { s.delay, s.healthDelay = 1200*time.Millisecond, time.Hour })
 		equal(t, s.pathOfPut(db, "slow"), "d")
 	})
 }

@@ -17,8 +17,8 @@ const (
 	linksMax = 32
 	// A link without requests is closed after one to two of these.
 	linkIdleTime = 15 * time.Second
-	// A link that has received nothing for this time during a request is closed. A busy leader keeps answering
-	// other requests, so it gets the whole time of an attempt.
+	// A link that has received nothing for this time during a request is closed. A leader that answers other
+	// requests or a health check gets the whole time of an attempt.
 	linkSilenceMax = 500 * time.Millisecond
 	// The last requests that determine their usual time.
 	usualTimeRequests = 64
@@ -77,8 +77,9 @@ type link struct {
 	end       context.CancelFunc
 	life      context.Context
 
-	isReady atomic.Bool // a ready node of the cluster has answered
-	wasUsed atomic.Bool // since the last check for idleness
+	isReady    atomic.Bool // a ready node of the cluster has answered
+	wasUsed    atomic.Bool // since the last check for idleness
+	isChecking atomic.Bool // a health check is in progress
 }
 
 func newLinks(life context.Context, newTransport linkFactory, log *slog.Logger) *links {
@@ -193,7 +194,8 @@ func (l *link) waitUntilIdle() {
 // call makes one attempt. The end of the link fails all its attempts, so that their retries begin at once.
 func (l *link) call(ctx context.Context, m *method, request []byte) ([][]byte, *failure) {
 	var isDone atomic.Bool
-	watchdog := time.AfterFunc(linkSilenceMax, func() { l.endIfSilent(&isDone) })
+	began := time.Now()
+	watchdog := time.AfterFunc(linkSilenceMax/2, func() { l.endIfSilent(began, &isDone) })
 	defer watchdog.Stop()
 	defer isDone.Store(true)
 
@@ -204,19 +206,39 @@ func (l *link) call(ctx context.Context, m *method, request []byte) ([][]byte, *
 	return messages, f
 }
 
-// endIfSilent runs beside an attempt that has already taken linkSilenceMax.
-func (l *link) endIfSilent(isDone *atomic.Bool) {
+// endIfSilent runs beside a slow attempt.
+func (l *link) endIfSilent(began time.Time, isDone *atomic.Bool) {
 	for !isDone.Load() {
-		quiet := l.transport.quietTime(l.address)
+		quiet := min(l.transport.quietTime(l.address), time.Since(began))
 		limit := l.usualTime.silenceMax()
 		if quiet >= limit {
 			l.end()
 			return
 		}
+
+		wait := limit/2 - quiet
+		if wait <= 0 {
+			l.maybeCheckHealth()
+			wait = limit - quiet
+		}
 		select {
-		case <-time.After(min(limit-quiet, linkSilenceMax)):
+		case <-time.After(min(wait, linkSilenceMax)):
 		case <-l.life.Done():
 			return
 		}
 	}
+}
+
+// maybeCheckHealth makes a leader send something. Its requests may all wait there, as for the limit of a user.
+// Ending the link would then turn their refusals into unknown outcomes.
+func (l *link) maybeCheckHealth() {
+	if l.isChecking.Swap(true) {
+		return
+	}
+	go func() {
+		defer l.isChecking.Store(false)
+		ctx, cancel := context.WithTimeout(l.life, attemptFirst)
+		defer cancel()
+		l.transport.call(ctx, l.address, methodHealth, nil)
+	}()
 }
