@@ -72,7 +72,7 @@ pub(super) fn all(cluster: &Cluster) -> Vec<Load> {
 }
 
 pub(super) fn batch_gets(cluster: &Cluster) -> Load {
-    load("batch-gets", 200, &cluster.addresses.clients, BATCH_KEYS * MEDIUM_BYTES, |side| {
+    load("batch-gets", 280, &cluster.addresses.clients, BATCH_KEYS * MEDIUM_BYTES, |side| {
         Question::call(
             "/quorate.v1.Kv/BatchGet",
             [v1::BatchGetRequest { keys: batch(side), ..Default::default() }],
