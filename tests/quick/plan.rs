@@ -519,7 +519,7 @@ fn a_repair_gets_faster_with_more_nodes_unless_its_limit_is_set() {
     let rounds = |settings: BTreeMap<String, String>| {
         let mut drawing = Drawing::default();
         drawing.answer(&(1..=100).fold("cluster".to_owned(), |line, node| format!("{line} {node}")));
-        drawing.policy.moves_per_cluster = Policy::for_data(&settings, None, 100, None).moves_per_cluster;
+        drawing.policy.moves_per_cluster = Policy::for_data(&settings, None, 100).moves_per_cluster;
         for shard in 1..=100 {
             let [leader, follower] = [shard, shard + 1].map(|number| 2 + number % 99);
             drawing.answer(&format!(

@@ -29,8 +29,6 @@ const SILENCE_MIN: Duration = Duration::from_secs(2);
 const OPERATOR_TIME_MIN: Duration = Duration::from_secs(5);
 /// The default size for a split grows up to this one, which is copied in a few minutes.
 const GROWN_SPLIT_BYTES_MAX: u64 = 8_192 * MIB;
-/// A replica that is replaced needs room for a second copy, so a shard takes at most this part of the smallest disk.
-const SHARDS_PER_DISK_MIN: u64 = 10;
 /// A split reads half of its shard at least this fast, also on a busy node.
 const SPLIT_BYTES_PER_SECOND: u64 = 8 * MIB;
 
@@ -280,21 +278,11 @@ impl Policy {
     /// Like [`Policy::of`], with sizes of shards that give each of these nodes two to four leaders: fewer shards take
     /// less processor time. Sizes that are set stay. While the `bytes` of all shards are unknown, only the largest
     /// shards are split, and only the smallest are merged.
-    ///
-    /// `mirrored_disk_bytes` is the size of the smallest disk, if each node has a replica of each shard. Small shards then
-    /// balance no bytes, and would only make more writes cross a border.
-    pub fn for_data(
-        settings: &BTreeMap<String, String>,
-        bytes: Option<u64>,
-        nodes: usize,
-        mirrored_disk_bytes: Option<u64>,
-    ) -> Policy {
+    pub fn for_data(settings: &BTreeMap<String, String>, bytes: Option<u64>, nodes: usize) -> Policy {
         let mut policy = Policy::of(settings);
         let is_set = |name: &str| settings.contains_key(name);
         let wanted = bytes.map_or(u64::MAX, |bytes| bytes / (2 * nodes.max(1) as u64));
-        let wanted = wanted.max(mirrored_disk_bytes.unwrap_or(0) / SHARDS_PER_DISK_MIN);
-        let usual = policy.split_bytes;
-        let grown = wanted.min(GROWN_SPLIT_BYTES_MAX) / MIB * MIB;
+        let (usual, grown) = (policy.split_bytes, wanted.min(GROWN_SPLIT_BYTES_MAX) / MIB * MIB);
         if !is_set("split_bytes") && grown > usual {
             policy.split_bytes = grown;
             if !is_set("split_keys") {
@@ -467,7 +455,7 @@ mod tests {
     fn the_size_for_a_split_follows_the_data_per_node_unless_it_is_set() {
         let sizes = |set: &[(&str, &str)], gibs: Option<u64>, nodes| {
             let settings = set.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect();
-            let policy = Policy::for_data(&settings, gibs.map(|gibs| gibs * 1_024 * MIB), nodes, None);
+            let policy = Policy::for_data(&settings, gibs.map(|gibs| gibs * 1_024 * MIB), nodes);
             (policy.split_bytes / MIB, policy.split_keys, policy.merge_in_place_bytes / MIB)
         };
         assert_eq!(sizes(&[], Some(3), 3), (512, 4_000_000, 0));
@@ -477,17 +465,6 @@ mod tests {
         assert_eq!(sizes(&[], None, 3), (8_192, 64_000_000, 0));
         assert_eq!(sizes(&[("split_bytes", "536870912")], Some(24), 3), (512, 4_000_000, 0));
         assert_eq!(sizes(&[("split_keys", "500"), ("merge_bytes", "0")], Some(24), 3), (4_096, 500, 0));
-    }
-
-    #[test]
-    fn shards_that_are_on_all_nodes_grow_with_the_smallest_disk() {
-        let sizes = |settings: &BTreeMap<String, String>, disk_gibs: u64| {
-            let policy = Policy::for_data(settings, Some(0), 3, Some(disk_gibs * 1_024 * MIB));
-            (policy.split_bytes / MIB, policy.split_keys)
-        };
-        let defaults = [1, 20, 500].map(|disk_gibs| sizes(&BTreeMap::new(), disk_gibs));
-        assert_eq!(defaults, [(512, 4_000_000), (2_048, 16_000_000), (8_192, 64_000_000)]);
-        assert_eq!(sizes(&[("split_bytes".to_owned(), "1048576".to_owned())].into(), 500), (1, 4_000_000));
     }
 
     #[test]

@@ -140,18 +140,9 @@ impl ObservedState {
     /// The policy for the present amount of data. Nodes that are down count, so that a failure causes no splits.
     pub fn policy(&self, state: &PlacementState) -> Policy {
         let bytes = state.shards().map(|shard| Some(self.last_report(shard.id)?.size.bytes)).sum();
-        let takes_shards = |id: &NodeId| {
-            let node = state.node(*id);
-            node.duty != Duty::Leave && node.role != Role::Placement
-        };
-        let nodes: Vec<NodeId> = state.members().map(|member| member.id).filter(takes_shards).collect();
-
-        let default_rule = Rule::default();
-        let mut rules = state.rules().iter().chain([rule_of(state.rules(), &default_rule, &KeyRange::ALL)]);
-        let is_mirrored = rules.all(|rule| rule.replicas >= nodes.len());
-        let disks = nodes.iter().filter_map(|id| Some(self.node(*id)?.capacity_bytes));
-        let smallest_disk = disks.filter(|bytes| *bytes > 0).min();
-        Policy::for_data(state.settings(), bytes, nodes.len(), smallest_disk.filter(|_| is_mirrored))
+        let nodes = state.members().map(|member| state.node(member.id));
+        let nodes = nodes.filter(|node| node.duty != Duty::Leave && node.role != Role::Placement);
+        Policy::for_data(state.settings(), bytes, nodes.count())
     }
 
     /// Whether all nodes that can report have done so or have had enough time.

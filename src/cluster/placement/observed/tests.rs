@@ -367,17 +367,3 @@ fn a_restarted_node_is_not_free_until_its_processors_are_known() {
     assert!(!is_free_after(22, None) && !is_free_after(23, Some(5)));
     assert!(is_free_after(32, Some(5)));
 }
-
-#[test]
-fn shards_are_larger_only_while_each_node_has_all_of_them() {
-    let split_mibs = |nodes| {
-        let mut setup = Setup { state: state(nodes), ..Setup::new(0) };
-        for (node, gibs) in [(1, 100), (2, 20)] {
-            let mut report = report(node, 1, 0);
-            report.node.capacity_bytes = gibs << 30;
-            setup.record_report(1, &report);
-        }
-        setup.observed.policy(&setup.state).split_bytes >> 20
-    };
-    assert_eq!([3, 4].map(split_mibs), [2_048, 512]);
-}
