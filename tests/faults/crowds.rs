@@ -30,6 +30,7 @@ const PAUSE: Duration = Duration::from_millis(1_500);
 const LOAD_MAX: Duration = Duration::from_secs(150);
 /// How long readers that have stopped may delay another client. The node needs 5 s; the rest is for slow machines.
 const DELAY_MAX: Duration = Duration::from_secs(20);
+const IDLE_CONNECTIONS: usize = 600;
 /// In the run of all loads at once, each has this part of its clients.
 const TOGETHER_DIVISOR: usize = 4;
 
@@ -57,6 +58,7 @@ async fn run_crowds(limit_mib: u64) {
         watched(&cluster, load.name, load.run(load.clients * times, Instant::now() + PAUSE)).await;
     }
     watched(&cluster, "beside stopped readers", read_beside_stopped_readers(&cluster)).await;
+    watched(&cluster, "idle connections", stay_idle(&cluster)).await;
 
     // Long enough for the node to close connections.
     let resumed = Instant::now() + 4 * PAUSE;
@@ -76,18 +78,34 @@ fn selected(mut loads: Vec<Load>) -> Vec<Load> {
 
 /// The readers of the crowd never read on, so the node must close their connections.
 async fn read_beside_stopped_readers(cluster: &Cluster) {
-    let load = loads::batch_gets(cluster);
-    let other_client = async {
-        sleep(PAUSE).await;
-        let began = Instant::now();
-        timeout(DELAY_MAX, load.run(1, began)).await.expect("stopped readers have delayed another client");
-        println!("a large read beside stopped readers takes {:.1?}", began.elapsed());
-    };
+    let large_read = loads::batch_gets(cluster);
+    for load in loads::stopping(cluster) {
+        let other_client = async {
+            sleep(PAUSE).await;
+            let began = Instant::now();
+            let read = timeout(DELAY_MAX, large_read.run(1, began)).await;
+            read.expect("stopped readers have delayed another client");
+            println!("a large read beside stopped {} takes {:.1?}", load.name, began.elapsed());
+        };
 
-    tokio::select! {
-        () = load.run(load.clients, Instant::now() + LOAD_MAX) => panic!("stopped readers have ended"),
-        () = other_client => {}
+        tokio::select! {
+            () = load.run(load.clients, Instant::now() + LOAD_MAX) => panic!("stopped readers have ended"),
+            () = other_client => {}
+        }
     }
+}
+
+/// Connections must keep no buffer of their last answer.
+async fn stay_idle(cluster: &Cluster) {
+    let resident_mib = || cluster.resident_kib().expect("the node runs") / 1_024;
+    let before_mib = resident_mib();
+    let mut connections = Vec::new();
+    for exchange in loads::before_idling(cluster).iter().cycle().take(IDLE_CONNECTIONS) {
+        connections.push(exchange.keep_open().await);
+    }
+
+    let grown_mib = resident_mib().saturating_sub(before_mib);
+    assert!(grown_mib < IDLE_CONNECTIONS as u64 / 5, "idle connections keep {grown_mib} MiB");
 }
 
 /// Runs a load to its end, while the node must live and answer small requests.

@@ -45,6 +45,9 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// How long a client may take to send the preface.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The most that one read of HTTP/1.1 takes. hyper's buffer grows with its reads, up to 400 KiB, and an idle connection keeps it.
+const HTTP1_READ_BYTES_MAX: usize = 32 * 1024;
+
 /// How long a connection over the limit stays open.
 const REJECTED_DURATION: Duration = Duration::from_secs(5);
 /// How often the log reports that a port is full.
@@ -182,7 +185,11 @@ impl Sockets {
             gathering: (port != Port::Nodes).then(Gathering::default),
             caller: Caller { credentials, address: Some(address) },
             connection,
-            is_http1: false,
+            protocol: if matches!(port, Port::Api | Port::Etcd) {
+                Protocol::Unknown
+            } else {
+                Protocol::Http2
+            },
             _registration: registration,
             preface: Some(Preface {
                 missing: PREFACE.len(),
@@ -297,13 +304,20 @@ pub struct Accepted {
     gathering: Option<Gathering>,
     caller: Caller,
     connection: Arc<Connection>,
-    /// Known after the first bytes.
-    is_http1: bool,
+    protocol: Protocol,
     _registration: Registration,
     /// `None` after the preface has arrived.
     preface: Option<Preface>,
     /// The limit that the connection exceeds, and the time until it is closed.
     exceeded_limit: Option<(Limit, Pin<Box<Sleep>>)>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Protocol {
+    /// The port serves both, and nothing has arrived yet.
+    Unknown,
+    Http1,
+    Http2,
 }
 
 #[derive(Debug)]
@@ -333,6 +347,21 @@ impl Connected for Accepted {
     }
 }
 
+impl Accepted {
+    fn read_some(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let socket = Pin::new(&mut self.socket);
+        if self.protocol != Protocol::Http1 || buffer.remaining() <= HTTP1_READ_BYTES_MAX {
+            return socket.poll_read(context, buffer);
+        }
+
+        let mut part = ReadBuf::new(buffer.initialize_unfilled_to(HTTP1_READ_BYTES_MAX));
+        ready!(socket.poll_read(context, &mut part))?;
+        let length = part.filled().len();
+        buffer.advance(length);
+        Poll::Ready(Ok(()))
+    }
+}
+
 impl AsyncRead for Accepted {
     fn poll_read(
         mut self: Pin<&mut Self>,
@@ -340,19 +369,23 @@ impl AsyncRead for Accepted {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        let read = Pin::new(&mut self.socket).poll_read(context, buffer);
+        let read = self.read_some(context, buffer);
         if let Some((_, end)) = &mut self.exceeded_limit
             && read.is_pending()
             && end.as_mut().poll(context).is_ready()
         {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
-        let Accepted { preface: Some(preface), is_http1, .. } = &mut *self else {
+        let Accepted { preface: Some(preface), protocol, .. } = &mut *self else {
             return read;
         };
         let arrived = buffer.filled().len() - before;
-        *is_http1 |= !PREFACE[PREFACE.len() - preface.missing..]
-            .starts_with(&buffer.filled()[before..][..arrived.min(preface.missing)]);
+        let expected = &PREFACE[PREFACE.len() - preface.missing..];
+        if !expected.starts_with(&buffer.filled()[before..][..arrived.min(preface.missing)]) {
+            *protocol = Protocol::Http1;
+        } else if arrived > 0 && *protocol == Protocol::Unknown {
+            *protocol = Protocol::Http2;
+        }
         preface.missing = preface.missing.saturating_sub(arrived);
         if preface.missing == 0 {
             self.preface = None;
@@ -365,9 +398,10 @@ impl AsyncRead for Accepted {
 
 impl AsyncWrite for Accepted {
     /// With writes of several buffers, h2 would write each data frame of 256 bytes or more alone, and so the answers to gets.
-    /// Without them, a connection with HTTP/1.1 copies its answers into a buffer of 400 KiB, which never shrinks.
+    /// Without them, a connection with HTTP/1.1 copies its answers into a buffer of 400 KiB, which never shrinks and is in no
+    /// budget. hyper asks for HTTP/1.1 before the first read, and for HTTP/2 after it.
     fn is_write_vectored(&self) -> bool {
-        self.is_http1
+        self.protocol != Protocol::Http2
     }
 
     fn poll_write_vectored(
@@ -408,7 +442,7 @@ impl AsyncWrite for Accepted {
 mod tests {
     use super::*;
     use futures::StreamExt;
-    use tokio::io::AsyncReadExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     const REJECTED_MAX: usize = 4;
 
@@ -470,5 +504,24 @@ mod tests {
         let mut silent = incoming.next().await.unwrap().unwrap();
         let error = silent.read(&mut [0; 8]).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test]
+    async fn only_connections_that_may_have_http1_take_writes_of_several_buffers() {
+        for (port, sent, expected) in [
+            (Port::Clients, PREFACE, [false, false]),
+            (Port::Etcd, PREFACE, [true, false]),
+            (Port::Api, &b"POST / HTTP/1.1\r\n"[..], [true, true]),
+        ] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            let sockets = Sockets::with_limit(Limit { port, ..limit(1) }, Arc::default());
+            let mut accepted = Box::pin(incoming(listener, sockets, None)).next().await.unwrap().unwrap();
+            let before = accepted.is_write_vectored();
+
+            client.write_all(sent).await.unwrap();
+            accepted.read_exact(&mut [0; 8]).await.unwrap();
+            assert_eq!([before, accepted.is_write_vectored()], expected, "{port:?}");
+        }
     }
 }

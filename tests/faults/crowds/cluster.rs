@@ -93,15 +93,15 @@ impl Cluster {
         cluster
     }
 
+    /// `None` after the node has ended.
+    pub(super) fn resident_kib(&self) -> Option<u64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid)).ok()?;
+        status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next()?.parse().ok())
+    }
+
     /// Returns when the node has ended. Records its highest memory until then.
     pub(super) async fn ended(&self, peak_mib: &AtomicU64) {
-        let resident_kib = || {
-            let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid)).ok()?;
-            status.lines().find_map(|line| {
-                line.strip_prefix("RssAnon:")?.split_whitespace().next()?.parse::<u64>().ok()
-            })
-        };
-        while let Some(kib) = resident_kib() {
+        while let Some(kib) = self.resident_kib() {
             peak_mib.fetch_max(kib / 1_024, Ordering::Relaxed);
             sleep(Duration::from_millis(20)).await;
         }

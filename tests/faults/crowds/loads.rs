@@ -172,7 +172,7 @@ fn through_http(cluster: &Cluster) -> [Load; 3] {
     ]
 }
 
-fn through_etcd(cluster: &Cluster) -> [Load; 2] {
+fn through_etcd(cluster: &Cluster) -> [Load; 4] {
     let address = &cluster.addresses.etcd;
     let (key, range_end) = (Bytes::from_static(b"/pods/"), Bytes::from_static(b"/pods0"));
     let list = etcd::RangeRequest { key: key.clone(), range_end: range_end.clone(), ..Default::default() };
@@ -186,7 +186,42 @@ fn through_etcd(cluster: &Cluster) -> [Load; 2] {
         load("etcd-watches", 300, address, STREAM_BYTES, |_| {
             Question::call("/etcdserverpb.Watch/Watch", [watch.clone()])
         }),
+        json_lists(cluster),
+        json_watches(cluster),
     ]
+}
+
+/// The first 20 keys below `/pods/`.
+fn json_lists(cluster: &Cluster) -> Load {
+    let body = r#"{"key":"L3BvZHMv","range_end":"L3BvZHMw","limit":20}"#;
+    load("json-lists", 90, &cluster.addresses.etcd, 4 * LARGE_BYTES / 3, |_| Question::Post {
+        target: "/v3/kv/range",
+        body,
+    })
+}
+
+fn json_watches(cluster: &Cluster) -> Load {
+    let body = r#"{"create_request":{"key":"L3BvZHMv","range_end":"L3BvZHMw","start_revision":2}}"#;
+    load("json-watches", 90, &cluster.addresses.etcd, STREAM_BYTES, |_| Question::Post {
+        target: "/v3/watch",
+        body,
+    })
+}
+
+/// The readers that stop for good. A connection with HTTP/1.1 has buffers of its own.
+pub(super) fn stopping(cluster: &Cluster) -> [Load; 2] {
+    let [.., http_watches] = through_http(cluster);
+    [batch_gets(cluster), http_watches]
+}
+
+/// The questions of connections that stay idle after a large answer.
+pub(super) fn before_idling(cluster: &Cluster) -> Vec<Exchange> {
+    let [gets, ..] = through_http(cluster);
+    let exchanges = |load: Load| match load.work {
+        Work::Exchanges(exchanges) => exchanges,
+        Work::Library { .. } => Vec::new(),
+    };
+    [gets, json_lists(cluster)].into_iter().flat_map(exchanges).collect()
 }
 
 fn load(

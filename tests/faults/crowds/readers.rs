@@ -26,6 +26,8 @@ pub(super) enum Question {
     Call { path: &'static str, messages: Bytes },
     /// A `GET` with HTTP/1.1.
     Page { target: String },
+    /// A `POST` with HTTP/1.1.
+    Post { target: &'static str, body: &'static str },
 }
 
 /// A question, and the length of the answer after which the client is done.
@@ -76,7 +78,9 @@ impl Exchange {
         loop {
             let is_complete = match &self.question {
                 Question::Call { path, messages } => self.call(path, messages.clone(), pace).await,
-                Question::Page { target } => self.get(target, pace).await,
+                Question::Page { .. } | Question::Post { .. } => {
+                    self.ask("close", pace).await.map(|socket| socket.is_some())
+                }
             };
             if is_complete.unwrap_or(false) {
                 return;
@@ -85,6 +89,12 @@ impl Exchange {
             sleep(pause).await;
             pause = RETRY_PAUSE_MAX.min(2 * pause);
         }
+    }
+
+    /// Reads the answer with HTTP/1.1, and returns the open connection.
+    pub(super) async fn keep_open(&self) -> TcpStream {
+        let asked = self.ask("keep-alive", Pace::Stopped { until: Instant::now() }).await;
+        asked.unwrap().expect("a single reader gets its answer")
     }
 
     async fn connect(&self) -> io::Result<TcpStream> {
@@ -126,10 +136,17 @@ impl Exchange {
         Ok(false)
     }
 
-    async fn get(&self, target: &str, pace: Pace) -> io::Result<bool> {
+    /// `None`: the connection has ended before the answer was complete.
+    async fn ask(&self, connection: &str, pace: Pace) -> io::Result<Option<TcpStream>> {
+        let (target, body) = match &self.question {
+            Question::Page { target } => (format!("GET {target}"), ""),
+            Question::Post { target, body } => (format!("POST {target}"), *body),
+            Question::Call { path, .. } => panic!("{path} needs HTTP/2"),
+        };
+        let headers =
+            format!("Host: localhost\r\nConnection: {connection}\r\nContent-Length: {}", body.len());
         let mut socket = self.connect().await?;
-        let request = format!("GET {target} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
-        socket.write_all(request.as_bytes()).await?;
+        socket.write_all(format!("{target} HTTP/1.1\r\n{headers}\r\n\r\n{body}").as_bytes()).await?;
 
         let mut status = [0; 12];
         socket.read_exact(&mut status).await?;
@@ -140,11 +157,11 @@ impl Exchange {
         while bytes < self.answer_bytes {
             let length = socket.read(&mut buffer).await?;
             if length == 0 {
-                return Ok(false);
+                return Ok(None);
             }
             pace.after(length).await;
             bytes += length;
         }
-        Ok(true)
+        Ok(Some(socket))
     }
 }

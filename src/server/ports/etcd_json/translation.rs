@@ -1,19 +1,22 @@
 //! The JSON API of etcd. It translates a request, calls the gRPC service of the same port inside this process, and
 //! translates the responses, so that rights, limits and errors are the same as for gRPC clients.
 
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
+use http_body::{Body as _, Frame};
 use serde_json::Value;
 use tonic::body::Body;
-use tonic::codec::{DecodeBuf, Decoder, EncodeBody, EncodeBuf, Encoder};
+use tonic::codec::{EncodeBody, EncodeBuf, Encoder};
 use tonic::codegen::Service as _;
 use tonic::codegen::http::header::CONTENT_TYPE;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use tonic::service::Routes;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
 
 use quorate_api::wire::convert::etcd::refusal_status;
 use quorate_api::wire::etcd_json::JsonMethod;
@@ -24,6 +27,7 @@ use crate::memory::readers::Exemption;
 use crate::ports::accept::Peer;
 use crate::ports::answer_body::Destination;
 use crate::ports::grpc::etcd::MESSAGE_BYTES_MAX;
+use crate::ports::message_streams::PREFIX_BYTES;
 use crate::ports::request_budget::RequestBudget;
 
 /// Longest request. Base64 makes keys and values a third longer.
@@ -120,8 +124,52 @@ fn messages(response: Response<Body>) -> BoxStream<'static, Result<Bytes, Status
         return stream::iter([Err(status)]).boxed();
     }
 
-    let status = response.status();
-    Streaming::new_response(EncodedMessages, response.into_body(), status, None, Some(usize::MAX)).boxed()
+    let messages = Messages { body: response.into_body(), unread: Bytes::new() };
+    let next = async |mut messages: Messages| Ok(messages.next().await?.map(|message| (message, messages)));
+    stream::try_unfold(messages, next).boxed()
+}
+
+/// Divides a body into its messages. tonic's decoder would keep the buffer of the longest one until the stream ends.
+struct Messages {
+    body: Body,
+    /// The rest of the last frame.
+    unread: Bytes,
+}
+
+impl Messages {
+    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        let Some(mut prefix) = self.take(PREFIX_BYTES).await? else {
+            return Ok(None);
+        };
+        // The node compresses nothing.
+        prefix.advance(1);
+        self.take(prefix.get_u32() as usize).await
+    }
+
+    /// `None` at the end of the body.
+    async fn take(&mut self, length: usize) -> Result<Option<Bytes>, Status> {
+        let mut taken = Vec::with_capacity(length);
+        loop {
+            taken.extend_from_slice(&self.unread.split_to(self.unread.len().min(length - taken.len())));
+            if self.unread.is_empty() {
+                // An empty part would keep its frame, which counts as unsent.
+                self.unread = Bytes::new();
+            }
+            if taken.len() == length {
+                return Ok(Some(taken.into()));
+            }
+
+            let frame = poll_fn(|context| Pin::new(&mut self.body).poll_frame(context)).await;
+            match frame.transpose()?.map(Frame::into_data) {
+                Some(Ok(data)) => self.unread = data,
+                Some(Err(trailers)) => {
+                    let status = trailers.trailers_ref().and_then(Status::from_header_map);
+                    return status.filter(|status| status.code() != Code::Ok).map_or(Ok(None), Err);
+                }
+                None => return Ok(None),
+            }
+        }
+    }
 }
 
 /// Reads a body and encodes its requests. Its bytes are taken from the budget meanwhile.
@@ -175,15 +223,6 @@ impl Encoder for EncodedMessages {
     fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
         buffer.put(message);
         Ok(())
-    }
-}
-
-impl Decoder for EncodedMessages {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
     }
 }
 
