@@ -194,10 +194,18 @@ fn memory_needed(call: &Call, context: Context<'_>) -> Option<Need> {
         return None;
     };
 
+    let receiver = if context.is_forwarded {
+        Receiver::Node
+    } else if matches!(request, KeyRequest::WatchShard(_)) {
+        Receiver::Watch
+    } else {
+        Receiver::Client
+    };
+
     // The caller should learn of the full budget, and not only of a timeout.
     let until = context.until - (call.deadline / 8).min(READ_AFTER_WAIT);
     Some(Need {
-        receiver: if context.is_forwarded { Receiver::Node } else { Receiver::Client },
+        receiver,
         bytes_max: answer_sizes::bound(request)?,
         wait: if request.wait().is_zero() { Wait::Read { until } } else { Wait::Watch { until } },
     })

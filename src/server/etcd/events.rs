@@ -88,7 +88,7 @@ impl EventReader {
             |events: &Option<Events>| events.as_ref().map_or(0, |it| it.batch.bytes() + it.reader.bytes());
 
         let wait = Wait::Watch { until: Instant::now() + WAIT_MAX };
-        let need = Need { receiver: Receiver::Client, bytes_max: 2 * RESPONSE_BYTES_MAX, wait };
+        let need = Need { receiver: Receiver::Watch, bytes_max: 2 * RESPONSE_BYTES_MAX, wait };
         room::fit(api.budgets(), need, read, bytes_of).await?.answer.ok_or(Missing::Compacted)
     }
 

@@ -126,7 +126,7 @@ impl WatchStream {
         let response = WatchResponse { header, ..response };
 
         // With little memory, only one response waits.
-        if !self.api.budgets().is_ample(Receiver::Client) {
+        if !self.api.budgets().is_ample(Receiver::Watch) {
             drop(self.responses.reserve_many(self.responses.max_capacity()).await);
         }
         self.responses.send(response).await.map_err(|_| StreamEnd::Closed)
@@ -135,7 +135,7 @@ impl WatchStream {
     fn count_until_sent(&self, responses: &mut [WatchResponse], bytes: usize) {
         let last_event = responses.last_mut().and_then(|response| response.events.last_mut());
         if let Some(last) = last_event.and_then(|event| event.kv.as_mut()) {
-            self.api.budgets().count_while_kept(Receiver::Client, bytes, &mut last.key);
+            self.api.budgets().count_while_kept(Receiver::Watch, bytes, &mut last.key);
         }
     }
 
@@ -230,7 +230,7 @@ impl WatchStream {
             let reader = kept.take().unwrap_or_else(|| EventReader::new(self.api.clone()));
             match reader.read(&self.feed, watch, from, head).boxed().await {
                 Ok(Events { batch, next, reader }) => {
-                    let _read_ahead = self.api.budgets().count_answer(Receiver::Client, reader.bytes());
+                    let _read_ahead = self.api.budgets().count_answer(Receiver::Watch, reader.bytes());
                     kept = Some(reader);
 
                     let watch = self.watches.get_mut(&id).expect("only this task removes watches");

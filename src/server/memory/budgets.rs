@@ -82,6 +82,8 @@ impl Default for BudgetSizes {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Receiver {
     Client,
+    /// A watch of a client. It keeps a page of each shard, so even short ones must not take the room of small answers.
+    Watch,
     Node,
 }
 
@@ -148,14 +150,15 @@ impl Budgets {
     /// The part for the large answers to a receiver.
     pub fn large_answers(&self, receiver: Receiver) -> &Budget {
         match receiver {
-            Receiver::Client => &self.large_answers,
+            Receiver::Client | Receiver::Watch => &self.large_answers,
             Receiver::Node => &self.forwarded_answers,
         }
     }
 
     /// The part for an answer of this length.
     pub fn answers(&self, receiver: Receiver, bytes: usize) -> &Budget {
-        if bytes <= self.sizes.small_answer { &self.small_answers } else { self.large_answers(receiver) }
+        let is_small = bytes <= self.sizes.small_answer && receiver != Receiver::Watch;
+        if is_small { &self.small_answers } else { self.large_answers(receiver) }
     }
 
     /// Counts an answer that exists already.

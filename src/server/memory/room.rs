@@ -313,6 +313,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn short_pages_of_watches_leave_the_room_of_small_answers() {
+        let budgets = budgets();
+        let pages = join_all((0..400).map(|_| fitted(&budgets, Receiver::Watch, 30_000))).await;
+        assert!(pages.iter().any(Result::is_err), "the pages have no limit");
+
+        let began = Instant::now();
+        fitted(&budgets, Receiver::Client, 3_000).await.unwrap();
+        assert!(began.elapsed() < Duration::from_millis(10));
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn lists_above_the_budget_all_end_and_only_one_exceeds_it() {
         let budgets = budgets();
         let exempt = Cell::new(0);

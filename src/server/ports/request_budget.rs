@@ -188,11 +188,15 @@ impl RequestBudget {
 
     /// Where the answers to a call of a path go.
     pub(super) fn destination(&self, peer: &Peer, path: &str) -> Destination {
-        let is_watch = path.ends_with("/Watch") || path.ends_with("/watch");
+        let is_watch = ["/Watch", "/WatchShard", "/watch"].into_iter().any(|end| path.ends_with(end));
         let is_costly = is_watch || self.receiver == Receiver::Node;
         Destination {
             budgets: Arc::clone(&self.budgets),
-            receiver: self.receiver,
+            receiver: if is_watch && self.receiver == Receiver::Client {
+                Receiver::Watch
+            } else {
+                self.receiver
+            },
             connection: Arc::clone(&peer.connection),
             interruption: if is_costly { Interruption::Costly } else { Interruption::Cheap },
         }

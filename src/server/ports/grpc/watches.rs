@@ -59,16 +59,17 @@ impl Source for Watcher {
 /// A watch keeps a page until its reader has taken the last change.
 fn count_until_sent(budgets: &Budgets, page: &mut KeyResponse) {
     let bytes = answer_sizes::bytes(page);
-    let last_key = if let KeyResponse::WatchShard(page) = page {
-        page.versions.last_mut().map(|version| &mut version.key)
+    // Each counts in the part of the budget in which it has found room.
+    let (receiver, last_key) = if let KeyResponse::WatchShard(page) = page {
+        (Receiver::Watch, page.versions.last_mut().map(|version| &mut version.key))
     } else if let KeyResponse::Scan(page) = page {
-        page.items.last_mut().map(|item| &mut item.key)
+        (Receiver::Client, page.items.last_mut().map(|item| &mut item.key))
     } else {
-        None
+        return;
     };
 
     if let Some(key) = last_key {
-        budgets.count_while_kept(Receiver::Client, bytes, key);
+        budgets.count_while_kept(receiver, bytes, key);
     }
 }
 
