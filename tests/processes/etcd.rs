@@ -10,9 +10,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures::future::join_all;
 use futures::{StreamExt as _, stream};
+use prost::Message as _;
 use quorate::testkit::etcd_model::EtcdModel;
 use quorate::testkit::etcd_requests::{EtcdCall, EtcdRequests};
 use quorate::testkit::processes::{Options, Processes};
@@ -25,14 +26,16 @@ use quorate::wire::proto::etcd::response_op::Response;
 use quorate::wire::proto::etcd::watch_client::WatchClient;
 use quorate::wire::proto::etcd::watch_request::RequestUnion;
 use quorate::wire::proto::etcd::{
-    Compare, Event, LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, RangeResponse,
-    RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+    Compare, Event, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest,
+    RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest,
+    WatchRequest, WatchResponse,
 };
 use quorate::wire::proto::etcd_election::LeaderRequest;
 use quorate::wire::proto::etcd_election::election_client::ElectionClient;
 use quorate::wire::request::{EtcdCommand, EtcdResponse};
 use support::{READY, Rig};
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 use tonic_health::pb::HealthCheckRequest;
@@ -312,6 +315,50 @@ async fn a_lease_that_is_not_renewed_deletes_its_keys_after_its_time() {
     assert!((Duration::from_secs(2)..Duration::from_secs(10)).contains(&lived), "{lived:?}");
     let refused = kv.put(put).await.unwrap_err();
     assert_eq!(refused.message(), "etcdserver: requested lease not found");
+}
+
+/// Like etcd's client for Go, it sends a frame for each renewal, and all of them at once.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_renews_15_000_leases_at_once_at_each_node_with_little_memory() {
+    const RENEWALS: usize = 15_000;
+    const LEASES: i64 = 100;
+    let limited = |options: Options| {
+        let arguments = [options.arguments.clone(), vec!["--memory-bytes=1GiB".to_owned()]].concat();
+        Processes::new(Options { arguments, ..options }).unwrap()
+    };
+    let rig = start_with(3, limited).await;
+    let mut leases = LeaseClient::new(connect(&rig.processes.etcd_address(0)).await);
+    for id in 1..=LEASES {
+        let grant = LeaseGrantRequest { id, ttl: 600 + id };
+        support::until("a lease is granted", async || leases.lease_grant(grant).await.is_ok()).await;
+    }
+
+    for node in 0..3 {
+        let ids = || (1..=LEASES).cycle().take(RENEWALS);
+        let address = rig.processes.etcd_address(node);
+        let socket = tokio::net::TcpStream::connect(&address).await.unwrap();
+        let (mut sender, connection) = h2::client::handshake(socket).await.unwrap();
+        let request = http::Request::post(format!("http://{address}/etcdserverpb.Lease/LeaseKeepAlive"));
+        let request = request.header("content-type", "application/grpc").body(()).unwrap();
+        let (response, mut renewals) = sender.send_request(request, false).unwrap();
+        for id in ids() {
+            renewals.send_data(vec![0, 0, 0, 0, 2, 8, id as u8].into(), false).unwrap();
+        }
+        let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
+
+        let mut body = response.await.unwrap().into_body();
+        let mut unread = BytesMut::new();
+        for id in ids() {
+            while unread.len() < 5 || unread.len() < 5 + usize::from(unread[4]) {
+                let part = body.data().await.expect("the stream continues").unwrap();
+                body.flow_control().release_capacity(part.len()).unwrap();
+                unread.extend_from_slice(&part);
+            }
+            let message = unread.split_to(5 + usize::from(unread[4]));
+            let renewed = LeaseKeepAliveResponse::decode(&message[5..]).unwrap();
+            assert_eq!((renewed.id, renewed.ttl), (id, 600 + id));
+        }
+    }
 }
 
 /// A keyspace gets a shard of its own after its creation. Watches that are open since then must not miss the signals of

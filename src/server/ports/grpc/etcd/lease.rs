@@ -1,11 +1,12 @@
 //! The gRPC service `Lease` of the etcd API.
 
-use futures::StreamExt;
 use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt};
+use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use quorate_api::etcd::rights::Need;
-use quorate_api::wire::convert::etcd::error_status;
+use quorate_api::wire::convert::etcd::{error_status, stopped};
 use quorate_api::wire::proto::etcd::lease_server::Lease;
 use quorate_api::wire::proto::etcd::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
@@ -13,11 +14,17 @@ use quorate_api::wire::proto::etcd::{
     LeaseTimeToLiveResponse,
 };
 use quorate_api::wire::request::EtcdCommand;
+use quorate_base::env::tasks::spawn;
 use quorate_base::types::caller::Caller;
 use quorate_base::types::rights::KeyAccess;
 
 use crate::ports::endpoint::{caller_of, deadline_of};
 use crate::ports::grpc::etcd::{EtcdService, in_open_stream};
+
+/// Renewals of one keyspace that a node works on at once, so that they fit into the queue of its writer. Further ones wait.
+pub(super) const RENEWALS_MAX: usize = 512;
+/// Renewals of one stream that are read and not answered. They share their rounds to a majority.
+const STREAM_RENEWALS_MAX: usize = 128;
 
 #[async_trait]
 impl Lease for EtcdService {
@@ -50,10 +57,9 @@ impl Lease for EtcdService {
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let (service, caller) = (self.clone(), caller_of(&request));
         self.check(&caller, || [Need::AnyKey(KeyAccess::Write)])?;
-        let renewals = request.into_inner().then(move |renewal| {
-            let (service, caller) = (service.clone(), caller.clone());
-            async move { service.renew(&caller, renewal?).await }
-        });
+        let renewals =
+            request.into_inner().map(move |renewal| service.clone().start_renewal(caller.clone(), renewal));
+        let renewals = renewals.buffered(STREAM_RENEWALS_MAX);
         Ok(Response::new(self.until_stopped(renewals)))
     }
 
@@ -78,6 +84,21 @@ impl Lease for EtcdService {
 }
 
 impl EtcdService {
+    /// Each renewal has a task, so that it returns its permit even if the client has stopped reading.
+    fn start_renewal(
+        self,
+        caller: Caller,
+        renewal: Result<LeaseKeepAliveRequest, Status>,
+    ) -> impl Future<Output = Result<LeaseKeepAliveResponse, Status>> {
+        let task = AbortOnDropHandle::new(spawn(async move {
+            let renewal = renewal?;
+            let _permit = self.renewals.acquire().await;
+            // Boxed, so that a waiting renewal is small.
+            Box::pin(self.renew(&caller, renewal)).await
+        }));
+        task.map(|ended| ended.unwrap_or_else(|_| Err(stopped())))
+    }
+
     async fn renew(
         &self,
         caller: &Caller,

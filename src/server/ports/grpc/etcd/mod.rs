@@ -19,6 +19,7 @@ use std::sync::Arc;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, stream};
 use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -28,6 +29,7 @@ use tonic_health::server::{HealthReporter, HealthService};
 
 use quorate_api::error::Result;
 use quorate_api::etcd::rights::Need;
+use quorate_api::wire::connector::CONNECTION_WINDOW_BYTES;
 use quorate_api::wire::convert::etcd::{error_status, invalid_token, refusal_status, stopped};
 use quorate_api::wire::proto::etcd::auth_server::AuthServer;
 use quorate_api::wire::proto::etcd::cluster_server::ClusterServer;
@@ -59,6 +61,9 @@ pub(in crate::ports) use calls::Calls;
 const CONNECTIONS_MAX: usize = 8_192;
 /// Calls in progress on one connection, watches included.
 const CALLS_MAX: u32 = 8_192;
+/// The window of a connection, in those of its streams. h2 counts each unread frame as 256 bytes, and closes the connection when
+/// they exceed half of its window. Clients send a frame for each of their leases at once; with the smallest window, 34,000 fit.
+const WINDOWS_PER_CONNECTION: u32 = 16;
 /// Longest request. As in etcd, 1.5 MiB and some overhead.
 pub(in crate::ports) const MESSAGE_BYTES_MAX: usize = 1_536 * 1024 + 512 * 1024;
 
@@ -75,7 +80,11 @@ impl GrpcServer {
         let follow = follow_readiness(services.health.clone(), apis.ready()?);
         let forget = forget_health(services.health.clone(), stop.token.clone());
         let routes = services.by_host(apis);
-        let router = server(CALLS_MAX, self.client_window()).accept_http1(true).add_routes(routes);
+        let connection_window = CONNECTION_WINDOW_BYTES.min(WINDOWS_PER_CONNECTION * self.client_window());
+        let router = server(CALLS_MAX, self.client_window())
+            .initial_connection_window_size(connection_window)
+            .accept_http1(true)
+            .add_routes(routes);
         let limit = Limit::of_clients(Port::Etcd, CONNECTIONS_MAX, self.client_ports);
         tokio::select! {
             biased;
@@ -111,7 +120,11 @@ async fn forget_health(mut health: HealthReporter, closing: CancellationToken) -
 impl Services {
     /// The services and pages of one keyspace.
     fn of_keyspace(&self, api: EtcdApi) -> Routes {
-        let service = EtcdService { api, closing: self.closing.clone() };
+        let service = EtcdService {
+            api,
+            closing: self.closing.clone(),
+            renewals: Arc::new(Semaphore::new(lease::RENEWALS_MAX)),
+        };
         let (calls, budget) = (Calls::default(), &self.budget);
         let kv = KvServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let health = HealthServer::new(HealthService::from_health_reporter(self.health.clone()));
@@ -137,6 +150,8 @@ pub(super) struct EtcdService {
     api: EtcdApi,
     /// Ends the watches when the node stops.
     closing: CancellationToken,
+    /// The renewals of leases in progress.
+    renewals: Arc<Semaphore>,
 }
 
 impl EtcdService {
