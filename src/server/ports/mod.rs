@@ -88,7 +88,9 @@ const CLIENT_MESSAGE_BYTES_MAX: usize = request_budget::BYTES_MIN;
 
 /// A lost client is detected within the interval and the timeout together.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Behind a proxy, a ping waits behind the data for a reader that pauses. nginx gives that reader 60 s.
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(70);
+const NODE_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Closed connections end at once. The limit prevents a bug from blocking the shutdown.
 const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(1);
@@ -241,6 +243,7 @@ impl GrpcServer {
         let transport = transport::TransportService::new(endpoint.clone(), forwards, stop.token.clone());
         let (reporter, health) = tonic_health::server::health_reporter();
         let router = server(CALLS_PER_NODE_MAX, STREAM_WINDOW_BYTES)
+            .http2_keepalive_timeout(Some(NODE_KEEPALIVE_TIMEOUT))
             .max_frame_size(NODE_FRAME_BYTES_MAX)
             .add_service(RequestBudget::of_health(&self.budgets).limited(health))
             .add_service(
