@@ -22,7 +22,9 @@ const INTERVAL_MS_MAX: u64 = 1_000;
 pub(super) fn keep_within(limit_bytes: u64) -> io::Result<()> {
     let bytes_max = limit_bytes / 100 * PERCENT_MAX;
     let watch = move || {
-        while let Some(bytes) = memory_bytes() {
+        loop {
+            // The read fails while the process has no free file descriptor.
+            let bytes = memory_bytes().unwrap_or(0);
             if bytes > bytes_max {
                 return_free_pages();
             }

@@ -10,6 +10,8 @@ pub type ReadFile<'a> = &'a dyn Fn(&Path) -> Option<String>;
 
 /// Version 1 shows "no limit" as a number close to 2^63.
 const UNLIMITED_BYTES_MIN: u64 = 1 << 62;
+/// A parent with this share of the machine's memory has all its programs, as `kubepods` has. A node must not plan to use that limit.
+const SHARED_PERCENT_MIN: u64 = 70;
 
 /// Reads the files of this machine.
 pub fn read_file(path: &Path) -> Option<String> {
@@ -68,18 +70,26 @@ impl ControlGroups {
         ControlGroups { cpu, cpuacct, memory }
     }
 
-    /// The lowest limit on memory.
-    pub fn memory_limit_bytes(&self, read: ReadFile<'_>) -> Option<u64> {
-        let limits = self.memory.iter().flat_map(|group| match group.version {
-            // The second one includes the parents that are not mounted here.
-            Version::One => [
-                group.number("memory.limit_in_bytes", read),
-                group.entry("memory.stat", "hierarchical_memory_limit", read),
-            ],
+    /// The lowest limit on memory, without those of parents that are near the memory of the machine.
+    pub fn memory_limit_bytes(&self, machine_bytes: Option<u64>, read: ReadFile<'_>) -> Option<u64> {
+        let limits_of = |group: &Group| match group.version {
+            Version::One => [group.number("memory.limit_in_bytes", read), None],
             // Above `memory.high`, the kernel slows the process down until it is useless.
             Version::Two => [group.number("memory.max", read), group.number("memory.high", read)],
-        });
-        limits.flatten().filter(|bytes| *bytes < UNLIMITED_BYTES_MIN).min()
+        };
+        let (own, parents) = self.memory.split_first()?;
+        // With version 1, this includes the parents that are not mounted here.
+        let of_hierarchy = own.entry("memory.stat", "hierarchical_memory_limit", read);
+
+        let shared_bytes_min = machine_bytes.map_or(u64::MAX, |bytes| bytes / 100 * SHARED_PERCENT_MIN);
+        let inherited = parents.iter().flat_map(limits_of).chain([of_hierarchy]).flatten();
+        let inherited = inherited.filter(|bytes| *bytes < shared_bytes_min);
+        limits_of(own)
+            .into_iter()
+            .flatten()
+            .chain(inherited)
+            .filter(|bytes| *bytes < UNLIMITED_BYTES_MIN)
+            .min()
     }
 
     /// All limits on processors. Each one has its own use, because other processes share the limit of a parent.
@@ -190,7 +200,7 @@ mod tests {
         let groups = ControlGroups::find(&read);
         let processors =
             groups.processor_limits(&read).into_iter().map(|it| (it.processors, it.busy_us.unwrap()));
-        (groups.memory_limit_bytes(&read), processors.collect())
+        (groups.memory_limit_bytes(Some(1 << 40), &read), processors.collect())
     }
 
     #[test]
@@ -245,5 +255,16 @@ mod tests {
     fn a_container_with_a_namespace_sees_its_limits_at_the_root() {
         let with = |own| limits(&[VERSION_2, ("/proc/self/cgroup", own), ("/g/memory.max", "512\n")]).0;
         assert_eq!([with("0::/\n"), with("0::/../other\n"), with("")], [Some(512), None, None]);
+    }
+
+    #[test]
+    fn a_limit_near_the_memory_of_the_machine_counts_only_if_it_is_the_own_one() {
+        let with = |own: u64| {
+            let (own, all) = (own.to_string(), format!("hierarchical_memory_limit {}\n", 1_000_u64 << 30));
+            let mounts = ("/proc/self/mountinfo", "4 0 0:4 /kubepods/c /g ro - cgroup cgroup rw,memory\n");
+            let group = ("/proc/self/cgroup", "4:memory:/kubepods/c\n");
+            limits(&[mounts, group, ("/g/memory.limit_in_bytes", &own), ("/g/memory.stat", &all)]).0
+        };
+        assert_eq!([with(u64::MAX), with(1_000 << 30)], [None, Some(1_000 << 30)]);
     }
 }

@@ -17,9 +17,10 @@ pub struct Resources {
 impl Resources {
     /// Asks the operating system.
     pub fn find() -> Resources {
+        let machine_bytes = read_file(Path::new("/proc/meminfo")).as_deref().and_then(total_bytes);
         Resources {
-            memory_limit_bytes: ControlGroups::find(&read_file).memory_limit_bytes(&read_file),
-            machine_bytes: read_file(Path::new("/proc/meminfo")).as_deref().and_then(total_bytes),
+            memory_limit_bytes: ControlGroups::find(&read_file).memory_limit_bytes(machine_bytes, &read_file),
+            machine_bytes,
             cores: std::thread::available_parallelism().map_or(1, usize::from),
         }
     }
