@@ -8,6 +8,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod drawn_moments;
 mod recovery;
 mod sorted_runs;
 
@@ -64,7 +65,10 @@ impl SmallDisks {
                 return None;
             }
         };
-        let arguments = [support::SMALL_LOG, sizes, &[engine]].concat();
+        let name = |flag: &str| flag.split('=').next().map(str::to_owned);
+        let usual =
+            support::SMALL_LOG.iter().filter(|flag| sizes.iter().all(|given| name(given) != name(flag)));
+        let arguments: Vec<&str> = usual.chain(sizes).copied().chain([engine]).collect();
         let binary = PathBuf::from(env!("CARGO_BIN_EXE_quorate"));
         let rig =
             Rig::of(count, &binary, directory.path(), &arguments, |options| Processes::new(options).unwrap());

@@ -6,6 +6,7 @@
 //!
 //! - Below the reserve, the disk is *low*: puts are rejected if the leader or a majority of the voters is low.
 //!   Deletes and accepted entries continue.
+//!   The same holds while an overdue merge of fjall does not fit.
 //! - Below a quarter of the reserve, the disk is *full*: a follower accepts no more commands, and deletes are
 //!   rejected if the leader or a majority of the voters is full.
 //!
@@ -52,6 +53,7 @@ pub struct Space {
     set_aside_bytes: AtomicU64,
     capacity_bytes: AtomicU64,
     reserve_bytes: u64,
+    overdue_merge_bytes: AtomicU64,
     others_low: AtomicBool,
     parts: Mutex<Option<DiskParts>>,
     outlook: Mutex<Outlook>,
@@ -68,6 +70,7 @@ impl Space {
             set_aside_bytes: AtomicU64::new(0),
             capacity_bytes: AtomicU64::new(0),
             reserve_bytes,
+            overdue_merge_bytes: AtomicU64::new(0),
             others_low: AtomicBool::new(false),
             parts: Mutex::default(),
             // A simulated node makes no rewrites, and keeps this value.
@@ -123,6 +126,16 @@ impl Space {
         self.reserve_bytes
     }
 
+    pub(crate) fn set_overdue_merge(&self, bytes: u64) {
+        self.overdue_merge_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// The free space below which the disk is low. A merge may use only half of the reserved file.
+    pub(crate) fn needed_bytes(&self) -> u64 {
+        let kept_bytes = self.reserve_bytes / RESERVED_FILE_SHARE / 2;
+        self.reserve_bytes.max(self.overdue_merge_bytes.load(Ordering::Relaxed) + kept_bytes)
+    }
+
     pub(crate) fn set_outlook(&self, outlook: Outlook) {
         *self.outlook.locked() = outlook;
     }
@@ -169,9 +182,9 @@ impl Space {
         self.free_bytes.load(Ordering::Relaxed)
     }
 
-    /// The free space above the reserve.
+    /// The free space until the disk is low.
     pub fn spare_bytes(&self) -> u64 {
-        self.free_bytes().saturating_sub(self.reserve_bytes)
+        self.free_bytes().saturating_sub(self.needed_bytes())
     }
 
     /// Records whether any other node is low on disk space.
@@ -187,7 +200,7 @@ impl Space {
     /// Classifies the free space.
     pub fn disk_space(&self) -> DiskSpace {
         match self.free_bytes() {
-            free if free >= self.reserve_bytes => DiskSpace::Enough,
+            free if free >= self.needed_bytes() => DiskSpace::Enough,
             free if free >= self.reserve_bytes / FULL_SHARE => DiskSpace::Low,
             _ => DiskSpace::Full,
         }
@@ -305,5 +318,16 @@ mod tests {
             assert_eq!(enough(DiskSpace::Enough, spaces), put, "put, {spaces}");
             assert_eq!(enough(DiskSpace::Low, spaces), delete, "delete, {spaces}");
         }
+    }
+
+    #[test]
+    fn a_disk_is_low_while_an_overdue_merge_does_not_fit() {
+        let space = Space::new(1_000);
+        space.update(1_500, 500);
+        let with_merge = |bytes| {
+            space.set_overdue_merge(bytes);
+            space.disk_space()
+        };
+        assert_eq!([1_750, 1_751, 0].map(with_merge), [DiskSpace::Enough, DiskSpace::Low, DiskSpace::Enough]);
     }
 }

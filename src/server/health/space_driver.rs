@@ -60,10 +60,12 @@ pub(crate) fn watch(
             let read_disk = move || {
                 let set_aside = engine.set_aside(reserved_bytes);
                 let free = files.free_bytes(&checked_path)?;
-                std::io::Result::Ok((free, set_aside, files.capacity_bytes(&checked_path)?))
+                let merge = engine.tables().map_or(0, |tables| tables.overdue_merge_bytes());
+                std::io::Result::Ok((free, set_aside, merge, files.capacity_bytes(&checked_path)?))
             };
-            let (free, set_aside, capacity) = offload(read_disk).await?;
+            let (free, set_aside, merge, capacity) = offload(read_disk).await?;
             let before = space.disk_space();
+            space.set_overdue_merge(merge);
             space.update(free, space.usable(set_aside, wal.can_grow(free)));
             log_change(before, &space);
             space.set_capacity(capacity);
@@ -98,6 +100,12 @@ fn log_change(before: DiskSpace, space: &Space) {
     let reserve_bytes = space.reserve_bytes();
     if has_enough {
         info!(free_bytes, reserve_bytes, "free disk space is above the reserve again; accepting puts");
+    } else if free_bytes >= reserve_bytes {
+        let needed_bytes = space.needed_bytes();
+        warn!(
+            free_bytes,
+            needed_bytes, "too little free disk space to merge the engine's files; refusing puts"
+        );
     } else {
         warn!(free_bytes, reserve_bytes, "free disk space is below the reserve; refusing puts");
     }

@@ -188,6 +188,11 @@ pub trait Tables {
     /// stay, or get an earlier value again. So remove the rest after the drop has ended.
     fn begin_drop(&self, spans: Vec<KeySpan>) -> TableDrop;
 
+    /// The free disk space that the engine needs for a merge that is overdue.
+    fn overdue_merge_bytes(&self) -> u64 {
+        0
+    }
+
     /// Makes sure that no pair that is absent now returns with a crash because its table was dropped.
     fn confirm_drop(&self) -> Result<(), EngineError> {
         Ok(())

@@ -36,6 +36,10 @@ impl Tables for BufferedEngine {
         self.tables_below().has_table_in(spans)
     }
 
+    fn overdue_merge_bytes(&self) -> u64 {
+        self.tables_below().overdue_merge_bytes()
+    }
+
     fn begin_drop(&self, spans: Vec<KeySpan>) -> TableDrop {
         self.tables_below().begin_drop(spans)
     }

@@ -101,9 +101,8 @@ impl Shared {
 
         let no_run = self.reserve.locked();
         let failed_tables = std::mem::take(&mut *self.failed_runs.locked());
-        drop(no_run);
         if !failed_tables.is_empty() {
-            self.remove_unlisted(failed_tables)
+            self.remove_unlisted(failed_tables, &no_run)
                 .map_err(|error| self.poison("remove incomplete tables", error))?;
         }
         Ok(compacting)
@@ -135,7 +134,8 @@ impl Shared {
 
         // Scans may still read replaced tables, which have lower ids.
         let begun = first_new..self.tree.next_table_id();
-        self.remove_unlisted(begun).map_err(|error| self.poison("remove incomplete tables", error))?;
+        self.remove_unlisted(begun, &self.reserve.locked())
+            .map_err(|error| self.poison("remove incomplete tables", error))?;
         Ok(false)
     }
 
@@ -179,14 +179,23 @@ impl Shared {
         }
     }
 
-    /// No flush may happen meanwhile, because the library makes the merged run the newest one.
+    /// No flush may happen meanwhile, because the library makes the merged run the newest one. A merge that has found the disk
+    /// full is not repeated until there is space for it.
     fn merge_runs(&self) -> lsm_tree::Result<()> {
         let mut reserve = self.reserve.locked();
         let bytes = self.tree.current_version().l0().size();
-        if reserve.free_bytes() + reserve.reserved_bytes() < bytes {
+        if !reserve.lend(bytes, self.tree.active_memtable().size())? {
             return Ok(());
         }
-        reserve.with_space(bytes, || self.tree.compact(Arc::new(PullDown(0, 0)), NEWEST))
+
+        let first_new = self.tree.next_table_id();
+        let merged = self.tree.compact(Arc::new(PullDown(0, 0)), NEWEST);
+        if merged.as_ref().is_err_and(is_disk_full) {
+            // A flush may be waiting for the reserve, and needs the space of these files.
+            self.remove_unlisted(first_new..self.tree.next_table_id(), &reserve)?;
+        }
+        reserve.refill();
+        merged
     }
 
     pub(super) fn shape(&self) -> Shape {
@@ -211,8 +220,7 @@ impl Shared {
     }
 
     /// Removes the tables that a failed compaction or run has begun. Flushes can have taken some of these ids, but are listed.
-    fn remove_unlisted(&self, ids: impl IntoIterator<Item = TableId>) -> io::Result<()> {
-        let _no_flush = self.reserve.locked();
+    fn remove_unlisted(&self, ids: impl IntoIterator<Item = TableId>, _no_flush: &Reserve) -> io::Result<()> {
         let list = self.tree.current_version();
         if current_list(&self.path)?.is_none_or(|(number, _)| number != list.id()) {
             return Err(io::Error::other("the list of tables was replaced only on the disk"));

@@ -111,11 +111,18 @@ pub(super) fn next(shape: Shape, unfinished: Unfinished, free_bytes: u64) -> Opt
 }
 
 /// Whether a sorted run must wait for the compaction of the first level. Tables that do not overlap share a run there, so the
-/// number of runs is no limit for them. They also wait before flushes would have to pause.
+/// number of runs is no limit for them. They also wait before flushes would have to pause, but not for a merge that does not fit.
 pub(super) fn delays_sorted_run(shape: Shape, free_bytes: u64) -> bool {
     let full_bytes = first_level_bytes(table_bytes(shape.bytes, free_bytes));
     let is_behind = shape.first_level_bytes > FIRST_LEVELS_BEHIND_MAX * full_bytes || shape.runs > RUNS_MAX;
-    is_behind && next(shape, Unfinished::default(), free_bytes).is_some()
+    is_behind
+        && shape.first_level_bytes < free_bytes
+        && next(shape, Unfinished::default(), free_bytes).is_some()
+}
+
+/// The free disk space that an overdue merge of the first level needs. The library merges only the whole level.
+pub(super) fn overdue_merge_bytes(shape: Shape) -> u64 {
+    if shape.runs > RUNS_WITHOUT_PAUSE { shape.first_level_bytes } else { 0 }
 }
 
 fn first_level_bytes(table_bytes: u64) -> u64 {
@@ -181,6 +188,17 @@ mod tests {
         let huge = Shape { deletions: 200_000, bytes: 1 << 40, ..large };
         assert_eq!(next(huge, 4_200), Some(Compaction::Drain { table_bytes: 70 * MIB }));
         assert_eq!(next(Shape { deletions: 200_000, ..large }, 3_000), None);
+    }
+
+    #[test]
+    fn a_first_level_that_does_not_fit_delays_no_copy_and_asks_for_space() {
+        let behind =
+            |runs| Shape { runs, first_level_bytes: 2_000 * MIB, bytes: 8_192 * MIB, ..Shape::default() };
+        assert_eq!(
+            [3_000, 1_500].map(|free_mib| delays_sorted_run(behind(30), free_mib * MIB)),
+            [true, false]
+        );
+        assert_eq!([RUNS_MAX, 30].map(|runs| overdue_merge_bytes(behind(runs)) / MIB), [0, 2_000]);
     }
 
     #[test]

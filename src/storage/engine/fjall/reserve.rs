@@ -19,12 +19,18 @@ const MARGIN_BYTES: u64 = 1024 * 1024;
 pub(super) struct Reserve {
     file: fs::File,
     directory: PathBuf,
+    /// The size that the node has last asked for.
+    wanted_bytes: u64,
 }
 
 impl Reserve {
     /// Releases what an earlier process has reserved, because other files need the space at a start.
     pub(super) fn open(directory: &Path) -> io::Result<Reserve> {
-        Ok(Reserve { file: fs::File::create(directory.join(FILE))?, directory: directory.to_owned() })
+        Ok(Reserve {
+            file: fs::File::create(directory.join(FILE))?,
+            directory: directory.to_owned(),
+            wanted_bytes: 0,
+        })
     }
 
     /// The free disk space without the reserve; 0 if it is unknown.
@@ -38,6 +44,7 @@ impl Reserve {
 
     /// Reserves this many bytes, or as many as the disk has. Returns their number. Errors only make that number lower.
     pub(super) fn resize(&mut self, bytes: u64) -> u64 {
+        self.wanted_bytes = bytes;
         let reserved = self.reserved_bytes();
         if reserved < bytes {
             // Not more than is free: a file system can keep a part without changing the length.
@@ -59,16 +66,37 @@ impl Reserve {
         let bytes = bytes + MARGIN_BYTES;
         let mut missing = bytes.saturating_sub(self.free_bytes());
         loop {
-            if missing > 0 {
-                self.file.set_len(self.reserved_bytes().saturating_sub(missing))?;
-                // ext4 reuses the blocks only when their release is durable.
-                self.file.sync_all()?;
-            }
+            self.release(missing)?;
             match write() {
                 Err(error) if is_disk_full(&error) && self.reserved_bytes() > 0 => missing = bytes,
                 written => return written,
             }
         }
+    }
+
+    /// Releases what a merge of this size lacks, or returns false. Half of the reserve stays for flushes, and at least enough
+    /// for the next one. Call [`Reserve::refill`] afterward.
+    pub(super) fn lend(&mut self, bytes: u64, next_flush_bytes: u64) -> io::Result<bool> {
+        let missing = (bytes + MARGIN_BYTES).saturating_sub(self.free_bytes());
+        let kept = (self.wanted_bytes / 2).max(next_flush_bytes + MARGIN_BYTES);
+        if missing > self.reserved_bytes().saturating_sub(kept) {
+            return Ok(false);
+        }
+        self.release(missing).map(|()| true)
+    }
+
+    /// Takes lent space back before another program does.
+    pub(super) fn refill(&mut self) {
+        self.resize(self.wanted_bytes);
+    }
+
+    fn release(&mut self, bytes: u64) -> io::Result<()> {
+        if bytes == 0 {
+            return Ok(());
+        }
+        self.file.set_len(self.reserved_bytes().saturating_sub(bytes))?;
+        // ext4 reuses the blocks only when their release is durable.
+        self.file.sync_all()
     }
 }
 

@@ -52,6 +52,10 @@ impl Tables for FjallEngine {
         spans.iter().any(|span| self.shared.has_table_in(span))
     }
 
+    fn overdue_merge_bytes(&self) -> u64 {
+        self.shared.model.shrink(plan::overdue_merge_bytes(self.shared.shape()))
+    }
+
     fn begin_drop(&self, spans: Vec<KeySpan>) -> TableDrop {
         let request = TableDrop::default();
         self.shared.drops.locked().push((spans, request.clone()));

@@ -1,0 +1,55 @@
+//! Another program takes the disk of a busy node at drawn moments, whatever its engine is doing then.
+
+use std::time::Duration;
+
+use quorate::env::rng::Randomness;
+use quorate::testkit::mix;
+use tokio::time::sleep;
+
+use super::{SMALL_DISK, SmallDisks, get, put, wait_put};
+use crate::support;
+use crate::support::workload::Workload;
+
+/// With frequent checkpoints, fjall merges its runs several times a second.
+const BUSY_ENGINE: &[&str] = &["--checkpoint-interval=20ms"];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_with_sled_lives_through_a_full_disk_at_any_moment() {
+    fill_again_and_again(support::SLED).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_with_fjall_lives_through_a_full_disk_at_any_moment() {
+    fill_again_and_again(support::FJALL).await;
+}
+
+async fn fill_again_and_again(engine: &str) {
+    let Some(mut small_disks) = SmallDisks::with_nodes(1, engine, &[SMALL_DISK, BUSY_ENGINE].concat()) else {
+        return;
+    };
+    small_disks.start().await;
+    let nodes = small_disks.rig.nodes.clone();
+    put(&nodes, "kept").await.unwrap();
+    // The merged runs are then larger than the reserved file.
+    support::run(
+        &small_disks.rig.endpoints(),
+        "bench put --prefix data/ --keys 12000 --value-size 4000 --duration 4s",
+    )
+    .await;
+    let writers = Workload::start(&nodes, &mix::Options { value_bytes: 300, ..support::clients("busy/", 7) });
+
+    for round in 0..support::rounds(30_u64, 8) {
+        sleep(Duration::from_millis(Randomness.below(500))).await;
+        small_disks.disks.fill_at_once(0);
+
+        for _ in 0..5 {
+            sleep(Duration::from_millis(100)).await;
+            let log = || small_disks.rig.processes.log(0);
+            assert!(!log().contains("exits"), "round {round}: {}", log());
+            assert_eq!(get(&nodes[0], "kept").await.as_deref(), Some("value"), "round {round}");
+        }
+        small_disks.disks.free_space(0);
+        wait_put(&nodes, "after space was freed").await;
+    }
+    support::stop_and_verify(writers, &nodes).await;
+}
