@@ -21,12 +21,13 @@ use quorate_base::env::tasks::{TaskSet, offload};
 use quorate_base::hlc::OBSERVE_AHEAD_MS_MAX;
 use quorate_base::injected::is_injected;
 use quorate_base::types::key::REQUEST_BYTES_MAX;
+use quorate_base::types::node::DiskSpace;
 use quorate_base::types::request::{
     Answered, KeyVersion, ReadKind, StoredValue, Write, WriteAnswer, WriteOutcome,
 };
 use quorate_base::types::shard::{Epoch, ShardDescriptor};
 use quorate_base::types::transaction::{Step, StepOutcome};
-use quorate_base::types::{Key, Position, RequestId, Timestamp};
+use quorate_base::types::{Key, NodeId, Position, RequestId, Timestamp};
 use quorate_storage::mvcc::Seen;
 use quorate_storage::mvcc::read::ScanPage;
 use quorate_storage::shard::command::{Answer, Body, SizeCorrection, Split, SplitOutcome};
@@ -61,6 +62,7 @@ struct Inner {
     clock: ClusterClock,
     writes: mpsc::Sender<PendingWrite>,
     changes: mpsc::Sender<PendingChange>,
+    channel: Arc<dyn Channel>,
     barrier: Barrier,
     load_counter: LoadCounter,
     reservations: Arc<Reservations>,
@@ -86,7 +88,7 @@ impl Replica {
         let (changes, changes_waiting) = mpsc::channel(CHANGES_WAITING_MAX);
         let waiting = (waiting, changes_waiting);
         let proposer = Proposer::new(group.clone(), reader.clone(), clock.clone(), waiting);
-        let (barrier, rounds) = Barrier::new(group.clone(), channel);
+        let (barrier, rounds) = Barrier::new(group.clone(), Arc::clone(&channel));
         tasks.spawn(format!("proposer of {}", group.id()), |stop| async move {
             stop.run_until_cancelled(proposer.run()).await;
             Ok(())
@@ -101,6 +103,7 @@ impl Replica {
             clock,
             writes,
             changes,
+            channel,
             barrier,
             load_counter: LoadCounter::default(),
             reservations: Arc::default(),
@@ -525,10 +528,23 @@ impl Replica {
         Timestamp::from_wall(self.inner.clock.wall_ms().saturating_sub(age_ms))
     }
 
-    /// Proposes an entry without writes.
+    /// Proposes an entry without writes, unless full disks would keep it from committing. The next leader would then serve no read.
     pub async fn raise_timestamp(&self) -> Result<()> {
+        if self.has_too_many_full_disks() {
+            return Err(Error::unavailable(self.group().id(), "too many of its replicas have full disks"));
+        }
+
         let planned = self.reader().descriptor().epoch;
         self.change(planned, Body::Writes(Vec::new()), |_no_writes| Some(())).await
+    }
+
+    fn has_too_many_full_disks(&self) -> bool {
+        let membership = self.group().membership();
+        let is_full = |node: &&NodeId| self.inner.channel.disk_space(**node) == Some(DiskSpace::Full);
+        membership.voters.iter().any(|voters| {
+            let full = voters.iter().filter_map(|voter| membership.nodes.get(voter)).filter(is_full).count();
+            2 * full >= voters.len()
+        })
     }
 
     /// The timestamps at which the shard can be read. Fails unless this replica is the leader. The last one
