@@ -429,10 +429,18 @@ impl Watch {
         (PAGES_BYTES / parts).max(PAGE_BYTES_MIN)
     }
 
-    /// Makes the returned changes the next goal, if they are to be resolved promptly. The waiting requests are sent again.
+    /// Sets a new goal if changes must be resolved soon. The waiting requests are sent again.
     fn maybe_hurry(&mut self) {
-        if self.resolve == Resolve::Promptly && self.goal.is_none() && self.highest > self.resolved {
-            self.goal = Some(Goal::now(self.highest));
+        // A node can search so long for the missed changes that the first goal is reached before they arrive.
+        let has_changes = self.backlog.first().is_some() || self.highest > self.resolved;
+        let missed = self.missed_up_to.filter(|_| has_changes).unwrap_or_default();
+        let wanted = match self.resolve {
+            Resolve::InIntervals => missed,
+            Resolve::Promptly => missed.max(self.highest),
+        };
+
+        if self.goal.is_none() && wanted > self.resolved {
+            self.goal = Some(Goal::now(wanted));
             self.in_flight.clear();
             for part in mem::take(&mut self.parts).into_values() {
                 self.start_request(part, Duration::ZERO);
@@ -485,7 +493,48 @@ impl Watch {
 
 #[cfg(test)]
 mod tests {
+    use quorate_api::wire::request::WatchShard;
+    use quorate_base::types::read::WatchedShard;
+
     use super::*;
+
+    /// The shard below `m` needs a second to find its change at 50. The other one is idle since 20, until it is asked for more.
+    struct SlowSearch(Instant);
+
+    impl SlowSearch {
+        async fn answer(began: Instant, asked: WatchShard) -> WatchedShard {
+            let is_busy = asked.keys().start[..] < b"m"[..];
+            let end = Some(Key::from("m")).filter(|end| asked.keys().has_inside(end));
+            let has_found = began.elapsed() >= Duration::from_secs(1);
+            let change = KeyVersion { key: "a".into(), value: None, version: Timestamp(50), ttl: None };
+            let (versions, up_to) = match asked.after {
+                Some(after) if is_busy && after < change.version && has_found => (vec![change], 60),
+                Some(after) if is_busy && after < change.version => (Vec::new(), 20),
+                _ if is_busy || asked.age_max < PROGRESS_DEFAULT => (Vec::new(), 60),
+                _ => (Vec::new(), 20),
+            };
+            if versions.is_empty() {
+                sleep(if is_busy { WAIT_MIN } else { asked.wait }).await;
+            }
+            WatchedShard { versions, up_to: Timestamp(up_to), end }
+        }
+    }
+
+    impl Source for SlowSearch {
+        fn ask(&self, request: KeyRequest, _: Option<Key>) -> BoxFuture<'static, Result<KeyResponse>> {
+            let KeyRequest::WatchShard(asked) = request else { panic!("{request:?}") };
+            SlowSearch::answer(self.0, asked).map(|page| Ok(KeyResponse::WatchShard(page))).boxed()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_idle_shard_does_not_hold_back_missed_changes_that_were_found_late() {
+        let began = Instant::now();
+        let options = WatchOptions::of(KeyRange::ALL).from(WatchStart::After(Timestamp(10)));
+        let mut batches = start(Arc::new(SlowSearch(began)), options);
+        while batches.next().await.unwrap().unwrap().resolved < Some(Timestamp(50)) {}
+        assert!(began.elapsed() < ORDER_WAIT_MAX, "{:?}", began.elapsed());
+    }
 
     #[test]
     fn no_key_is_followed_twice() {
