@@ -328,6 +328,11 @@ pub fn token_renewals_due(users: usize) {
     metrics::gauge!(TOKENS_DUE).set(users as f64);
 }
 
+/// Sets how long the earliest expired key has waited for its deletion.
+pub fn expiry_overdue(overdue: Duration) {
+    metrics::gauge!(EXPIRY_OVERDUE).set(overdue.as_secs_f64());
+}
+
 /// Sets the free disk space.
 pub fn free_space(bytes: u64) {
     metrics::gauge!(FREE_SPACE).set(bytes as f64);

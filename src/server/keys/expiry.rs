@@ -1,6 +1,8 @@
 //! Deletes the keys whose time to live is over, in the shards that this node leads. [`quorate_storage::shard::expiry`] has the rules.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -15,9 +17,11 @@ use quorate_api::error::{Error, Result};
 use quorate_base::env::rng::Randomness;
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::{TaskResult, offload, spawn};
-use quorate_base::types::request::{KeyCondition, Mutation, Write, WriteKind};
+use quorate_base::telemetry::metrics;
+use quorate_base::types::request::{KeyCondition, Mutation, Write, WriteAnswer, WriteKind};
 use quorate_base::types::{Key, KeyRange, ReplicaId, RequestId, Timestamp};
 use quorate_cluster::node::replicas::replica::Replica;
+use quorate_storage::shard::Row;
 use quorate_storage::shard::expiry::{Expiries, TimesLeft};
 use quorate_storage::shard::recent::NewVersion;
 
@@ -30,8 +34,12 @@ const TICK: Duration = Duration::from_millis(500);
 const COUNTED_MAX: Duration = Duration::from_secs(1);
 /// Time counts if a majority has answered within this time.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
-/// Keys of a shard that are deleted at once, so that other writes find room in the queue.
-const DELETED_MAX: usize = 1_000;
+/// Keys of a shard that are deleted at once. With far fewer, an import would outrun the deletions; with more, other writes
+/// would wait long behind them.
+const ROUND_KEYS_MAX: usize = 8_000;
+/// The keys of one write. It has each of them twice.
+const WRITE_KEYS_MAX: usize = 500;
+const WRITE_KEY_BYTES_MAX: usize = 64 * 1024;
 /// Deletions that take longer are repeated.
 const DELETION_MAX: Duration = Duration::from_secs(2);
 /// How long the counts of a shard wait for the shard that has taken its keys. Unless this node leads that one, they are dropped.
@@ -60,6 +68,7 @@ pub(crate) async fn run(node: HostCell, stop: CancellationToken) -> TaskResult {
                 LedShard::next(before.remove(&leadership), &node, replica, &passed_on).await?,
             );
         }
+        metrics::expiry_overdue(shards.values().map(LedShard::overdue).max().unwrap_or_default());
     }
     Ok(())
 }
@@ -68,7 +77,7 @@ enum LedShard {
     /// No key had a time to live after this number of changes.
     Permanent(u64),
     /// Its task ends when it finds no key with a time to live, and returns the number of changes until then.
-    Expiring(AbortOnDropHandle<u64>),
+    Expiring { task: AbortOnDropHandle<u64>, overdue_ms: Arc<AtomicU64> },
 }
 
 impl LedShard {
@@ -79,8 +88,10 @@ impl LedShard {
         passed_on: &PassedOn,
     ) -> Result<LedShard, JoinError> {
         let seen = match before {
-            Some(LedShard::Expiring(task)) if !task.is_finished() => return Ok(LedShard::Expiring(task)),
-            Some(LedShard::Expiring(task)) => Some(task.await?),
+            Some(LedShard::Expiring { task, overdue_ms }) if !task.is_finished() => {
+                return Ok(LedShard::Expiring { task, overdue_ms });
+            }
+            Some(LedShard::Expiring { task, .. }) => Some(task.await?),
             Some(LedShard::Permanent(seen)) => Some(seen),
             None => None,
         };
@@ -88,9 +99,18 @@ impl LedShard {
             Some((Some(new), added)) if new.is_empty() => LedShard::Permanent(added),
             Some(_) | None => {
                 let count = ShardCount::new(replica, Arc::clone(passed_on));
-                LedShard::Expiring(AbortOnDropHandle::new(spawn(expire(node.clone(), count, seen))))
+                let overdue_ms = Arc::clone(&count.overdue_ms);
+                let task = AbortOnDropHandle::new(spawn(expire(node.clone(), count, seen)));
+                LedShard::Expiring { task, overdue_ms }
             }
         })
+    }
+
+    fn overdue(&self) -> Duration {
+        match self {
+            LedShard::Permanent(_) => Duration::ZERO,
+            LedShard::Expiring { overdue_ms, .. } => Duration::from_millis(overdue_ms.load(Relaxed)),
+        }
     }
 }
 
@@ -102,12 +122,21 @@ struct ShardCount {
     range: KeyRange,
     looked: Instant,
     passed_on: PassedOn,
+    /// See [`Expiries::overdue`].
+    overdue_ms: Arc<AtomicU64>,
 }
 
 impl ShardCount {
     fn new(replica: Replica, passed_on: PassedOn) -> ShardCount {
         let range = replica.reader().descriptor().range;
-        ShardCount { replica, expiries: Expiries::default(), range, looked: Instant::now(), passed_on }
+        ShardCount {
+            replica,
+            expiries: Expiries::default(),
+            range,
+            looked: Instant::now(),
+            passed_on,
+            overdue_ms: Arc::default(),
+        }
     }
 
     /// Counts the time since the last look, and begins that of new versions. Returns the number of all changes.
@@ -148,11 +177,12 @@ async fn expire(node: HostCell, mut count: ShardCount, mut seen: Option<u64>) ->
     loop {
         let deleted = async {
             seen = Some(count.look(seen).await?);
+            count.overdue_ms.store(count.expiries.overdue().as_millis() as u64, Relaxed);
             delete_due(node.get()?, &replica, &mut count.expiries).await
         };
         match (deleted.await, seen) {
             (Ok(_), Some(seen)) if count.expiries.is_empty() => return seen,
-            (Ok(DELETED_MAX), _) => continue,
+            (Ok(deleted), _) if deleted > ROUND_KEYS_MAX / 2 => continue,
             (Ok(_), _) => {}
             (Err(error), _) => {
                 debug!(group = %replica.group().id(), %error, "expired keys not deleted; this is repeated")
@@ -181,31 +211,75 @@ async fn new_versions(replica: &Replica, seen: Option<u64>) -> Result<(Vec<(NewV
 async fn delete_due(host: &Host, replica: &Replica, expiries: &mut Expiries) -> Result<usize> {
     // Keys that cannot be deleted yet would fill every round.
     let is_stuck = replica.stuck_keys();
-    let due: Vec<(Key, Timestamp)> =
-        expiries.due().filter(|(key, _)| !is_stuck(key)).take(DELETED_MAX).collect();
+    let mut due: Vec<DueKey> =
+        expiries.due().filter(|(key, _)| !is_stuck(key)).take(ROUND_KEYS_MAX).collect();
     if due.is_empty() {
         return Ok(0);
     }
-    let (reader, asked) = (replica.reader().clone(), due.clone());
-    let are_current = move || {
-        asked.iter().map(|(key, version)| reader.is_current(key, *version)).collect::<Result<Vec<bool>, _>>()
-    };
-    let are_current = offload(are_current).await.map_err(|error| Error::Internal(error.0))?;
-    let deletions = due.into_iter().zip(are_current).map(|((key, version), is_current)| async move {
-        let is_gone = !is_current
-            || matches!(timeout(DELETION_MAX, delete(host, replica, &key, version)).await, Ok(Ok(())));
-        is_gone.then_some(key)
-    });
-    let gone: Vec<Key> = join_all(deletions).await.into_iter().flatten().collect();
-    gone.iter().for_each(|key| expiries.forget(key));
-    Ok(gone.len())
+    // The engine is faster with neighbors.
+    due.sort_unstable();
+
+    // A read of each key costs a quarter of its deletion. But few keys are often released locks, which need no write.
+    let must_read = due.len() < WRITE_KEYS_MAX;
+    let writes = into_writes(&replica.reader().row(), due);
+    let gone = join_all(writes.into_iter().map(|keys| delete_all(host, replica, keys, must_read))).await;
+    gone.iter().flatten().for_each(|key| expiries.forget(key));
+    Ok(gone.iter().map(Vec::len).sum())
 }
 
-async fn delete(host: &Host, replica: &Replica, key: &Key, version: Timestamp) -> Result<()> {
+/// A key, and the version whose time is over.
+type DueKey = (Key, Timestamp);
+
+/// A key with an intent gets a write of its own, so that the others do not wait for it.
+fn into_writes(row: &Row, due: Vec<DueKey>) -> Vec<Vec<DueKey>> {
+    let (free, with_intent): (Vec<DueKey>, Vec<DueKey>) =
+        due.into_iter().partition(|(key, _)| row.undecided.against_change(key).next().is_none());
+
+    let longest_bytes = free.iter().map(|(key, _)| key.len()).fold(1, usize::max);
+    let keys_per_write = (WRITE_KEY_BYTES_MAX / longest_bytes).clamp(1, WRITE_KEYS_MAX);
+    free.chunks(keys_per_write).chain(with_intent.chunks(1)).map(<[DueKey]>::to_vec).collect()
+}
+
+/// Deletes keys with one write, and goes on without those that have got another version. Returns the keys whose version is gone.
+async fn delete_all(host: &Host, replica: &Replica, mut keys: Vec<DueKey>, mut must_read: bool) -> Vec<Key> {
+    let mut gone = Vec::new();
+    let deleted = async {
+        loop {
+            if must_read {
+                gone.extend(take_replaced(replica, &mut keys).await?);
+            }
+            if keys.is_empty() || matches!(delete(host, replica, &keys).await?, WriteAnswer::Done { .. }) {
+                gone.extend(keys.into_iter().map(|(key, _)| key));
+                return Ok::<(), Error>(());
+            }
+            must_read = true;
+        }
+    };
+
+    if let Ok(Err(error)) = timeout(DELETION_MAX, deleted).await {
+        debug!(group = %replica.group().id(), %error, "expired keys not deleted; this is repeated");
+    }
+    gone
+}
+
+/// Removes the keys that no longer have their version, and returns them.
+async fn take_replaced(replica: &Replica, keys: &mut Vec<DueKey>) -> Result<Vec<Key>> {
+    let (reader, asked) = (replica.reader().clone(), keys.clone());
+    let read = move || {
+        asked.iter().map(|(key, version)| reader.is_current(key, *version)).collect::<Result<Vec<bool>, _>>()
+    };
+    let mut are_current = offload(read).await.map_err(|error| Error::Internal(error.0))?.into_iter();
+    Ok(keys.extract_if(.., |_| are_current.next() == Some(false)).map(|(key, _)| key).collect())
+}
+
+async fn delete(host: &Host, replica: &Replica, keys: &[DueKey]) -> Result<WriteAnswer> {
+    let conditions =
+        keys.iter().cloned().map(|(key, version)| KeyCondition::Version { key, version }).collect();
+    let operations = keys.iter().map(|(key, _)| Mutation::Delete { key: key.clone() }).collect();
     let now = replica.answered(Timestamp::ZERO).timestamp;
-    let conditions = vec![KeyCondition::Version { key: key.clone(), version }];
-    let kind = WriteKind::Keys { conditions, operations: vec![Mutation::Delete { key: key.clone() }] };
-    let write = Write { id: RequestId::new(now.wall_ms().saturating_sub(1), Randomness.bytes()), kind };
+    let id = RequestId::new(now.wall_ms().saturating_sub(1), Randomness.bytes());
+    let write = Write { id, kind: WriteKind::Keys { conditions, operations } };
+
     host.check_space(replica, &write)?;
-    replica.write(&write, None, None).await.map(drop)
+    Ok(replica.write(&write, None, None).await?.0)
 }

@@ -1,7 +1,7 @@
 //! When the keys of a shard expire. Pure.
 //!
-//! The ends are in the memory of the leader only. It deletes a key with an ordinary write, on condition that the version
-//! has not changed. The rules, each with what would happen without it:
+//! The ends are in the memory of the leader only. It deletes keys with an ordinary write, on condition that their versions
+//! have not changed. The rules, each with what would happen without it:
 //!
 //! - **A key ends by a log entry, not by the clock of a reader.** Otherwise it could be gone at one node and there again
 //!   at the next.
@@ -10,9 +10,10 @@
 //! - **Time counts only while a majority answers the leader.** Otherwise all locks would end after a pause of all nodes,
 //!   before their holders can renew them.
 //! - **A new leader gives a key at most [`RESTARTED_MAX`] more.** Otherwise a key with a long time to live might never end.
+//! - **Keys with different times to live take turns.** Otherwise a lock would wait behind all expired keys of a cache.
 //! - **After a split or a merge, a node continues its own count** ([`TimesLeft`]). Otherwise each would begin all times again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use quorate_base::codec::layout;
 use quorate_base::codec::layout::{Family, KeyParts};
 use quorate_base::injected::is_injected;
 use quorate_base::types::ttl::RESTARTED_MAX;
-use quorate_base::types::{Key, KeyRange, Timestamp};
+use quorate_base::types::{Key, KeyRange, Timestamp, Ttl};
 
 use crate::machine::MachineError;
 use crate::mvcc::version::Header;
@@ -28,12 +29,23 @@ use crate::shard::read::ShardReader;
 use crate::shard::recent::NewVersion;
 use crate::shard::row::{Row, SlotRange};
 
+/// Each time to live up to this one has a queue of its own. Longer ones share one with those of up to twice their length.
+const OWN_QUEUE_S_MAX: u32 = 64;
+
 /// The ends of a shard's keys, in time that the leader has counted. Can contain versions that have been replaced.
 #[derive(Debug, Default)]
 pub struct Expiries {
     counted: Duration,
-    keys: BTreeMap<Key, (Timestamp, Duration)>,
-    ends: BTreeSet<(Duration, Key)>,
+    keys: BTreeMap<Key, Expiry>,
+    /// The keys by their ends.
+    queues: BTreeMap<u32, BTreeSet<(Duration, Key)>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Expiry {
+    version: Timestamp,
+    end: Duration,
+    queue: u32,
 }
 
 /// The time that was left to versions when they left their shard.
@@ -53,22 +65,20 @@ impl Expiries {
 
     /// Begins the time of a version, unless it is running. `age` is how long ago it was made, as far as that is known.
     pub fn begin(&mut self, NewVersion { key, version, ttl }: NewVersion, age: Duration) {
-        let is_known = self.keys.get(&key).is_some_and(|(known, _)| *known >= version);
+        let is_known = self.keys.get(&key).is_some_and(|known| known.version >= version);
         let Some(ttl) = ttl.filter(|_| !is_known) else {
             return;
         };
         let left = ttl.duration().saturating_sub(age).max(ttl.duration().min(RESTARTED_MAX));
         let end = self.counted + if is_injected("key-expires-early") { left / 2 } else { left };
-        self.set_end(key, version, end);
+        self.set(key, Expiry { version, end, queue: queue_of(ttl) });
     }
 
     /// Removes the keys that the shard has lost.
     pub fn take_where(&mut self, is_lost: impl Fn(&Key) -> bool) -> TimesLeft {
-        self.ends.retain(|(_, key)| !is_lost(key));
+        self.queues.values_mut().for_each(|queue| queue.retain(|(_, key)| !is_lost(key)));
         let lost = self.keys.extract_if(.., |key, _| is_lost(key));
-        TimesLeft(
-            lost.map(|(key, (version, end))| (key, (version, end.saturating_sub(self.counted)))).collect(),
-        )
+        TimesLeft(lost.map(|(key, it)| (key, (it.version, it.end.saturating_sub(self.counted)))).collect())
     }
 
     /// Takes the times of the keys in the shard's range. They apply only to the same version.
@@ -79,30 +89,51 @@ impl Expiries {
         );
         for (key, (version, left)) in times.0.extract_if(bounds, |_, _| true) {
             let end = self.counted + left;
-            if self.keys.get(&key).is_some_and(|(known, later)| *known == version && end < *later) {
-                self.set_end(key, version, end);
+            if let Some(known) =
+                self.keys.get(&key).filter(|known| known.version == version && end < known.end)
+            {
+                self.set(key, Expiry { end, ..*known });
             }
         }
     }
 
-    /// The versions whose time is over, the earliest first.
+    /// The versions whose time is over: the earliest one of each queue in turn.
     pub fn due(&self) -> impl Iterator<Item = (Key, Timestamp)> {
-        let due = self.ends.iter().take_while(|(end, _)| *end <= self.counted);
-        due.map(|(_, key)| (key.clone(), self.keys[key].0))
+        let mut queues: VecDeque<_> = self.queues.values().map(BTreeSet::iter).collect();
+        std::iter::from_fn(move || {
+            loop {
+                let mut queue = queues.pop_front()?;
+                if let Some((_, key)) = queue.next().filter(|(end, _)| *end <= self.counted) {
+                    queues.push_back(queue);
+                    return Some((key.clone(), self.keys[key].version));
+                }
+            }
+        })
+    }
+
+    /// How long ago the time of the earliest key was over.
+    pub fn overdue(&self) -> Duration {
+        let earliest = self.queues.values().filter_map(BTreeSet::first).map(|(end, _)| *end).min();
+        earliest.map_or(Duration::ZERO, |end| self.counted.saturating_sub(end))
     }
 
     /// Forgets a key, because its version is gone.
     pub fn forget(&mut self, key: &Key) {
-        if let Some((_, end)) = self.keys.remove(key) {
-            self.ends.remove(&(end, key.clone()));
+        if let Some(Expiry { end, queue, .. }) = self.keys.remove(key) {
+            self.queues.entry(queue).or_default().remove(&(end, key.clone()));
         }
     }
 
-    fn set_end(&mut self, key: Key, version: Timestamp, end: Duration) {
+    fn set(&mut self, key: Key, expiry: Expiry) {
         self.forget(&key);
-        self.keys.insert(key.clone(), (version, end));
-        self.ends.insert((end, key));
+        self.keys.insert(key.clone(), expiry);
+        self.queues.entry(expiry.queue).or_default().insert((expiry.end, key));
     }
+}
+
+fn queue_of(ttl: Ttl) -> u32 {
+    let seconds = ttl.seconds();
+    if seconds <= OWN_QUEUE_S_MAX { seconds } else { OWN_QUEUE_S_MAX + seconds.ilog2() }
 }
 
 impl ShardReader {
@@ -142,7 +173,6 @@ impl ShardReader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_base::types::Ttl;
 
     fn begin(expiries: &mut Expiries, (key, version): (&'static str, u64), ttl_s: u32, age_s: u64) {
         let new = NewVersion { key: key.into(), version: Timestamp(version), ttl: Ttl::from_seconds(ttl_s) };
@@ -196,5 +226,17 @@ mod tests {
         assert_eq!(due_after(&mut expiries, 590), "lock@1");
         assert_eq!(due_after(&mut expiries, 1), "lock@1 overdue@2");
         assert_eq!(due_after(&mut expiries, 1_200), "lock@1 overdue@2 half@3");
+    }
+
+    #[test]
+    fn a_lock_waits_neither_for_longer_nor_for_shorter_times_to_live() {
+        let mut expiries = Expiries::default();
+        for (key, ttl_s) in [("a", 1), ("b", 1), ("c", 1), ("x", 6), ("y", 6), ("z", 6)] {
+            begin(&mut expiries, (key, 1), ttl_s, 0);
+        }
+        expiries.advance(Duration::from_secs(6));
+        begin(&mut expiries, ("lock", 2), 5, 0);
+        assert_eq!(due_after(&mut expiries, 5), "a@1 lock@2 x@1 b@1 y@1 c@1 z@1");
+        assert_eq!(expiries.overdue().as_secs(), 10);
     }
 }

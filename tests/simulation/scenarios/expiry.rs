@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use futures::future::join_all;
-use quorate::client::Kv;
 use quorate::client::kv::{ReadOptions, WriteOptions};
+use quorate::client::{Kv, WatchOptions};
 use quorate::node::changes::merge::MergePlan;
+use quorate::types::request::Operation;
 use quorate::types::transaction::{Attempt, Protect, Step};
 use quorate::types::{Key, KeyRange, RequestId, Ttl};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -64,6 +66,29 @@ fn keys_in_a_protected_range_do_not_keep_others_from_expiring() {
         sleep(7 * SECOND).await;
         assert!(exists(&kv, "a/1").await, "the range is not protected");
         assert!(!exists(&kv, "b").await, "the key waits for the protected ones");
+    });
+}
+
+#[test]
+fn keys_that_expire_together_share_a_write_and_a_replaced_one_stays() {
+    simulated(async |cluster| {
+        let (kv, _) = clients(cluster, &three_shards(cluster).await);
+        let ttl = Ttl::from_seconds(3).unwrap();
+        let cached =
+            |number| Operation::PutWithTtl { key: format!("a/{number}").into(), value: "1".into(), ttl };
+        kv.write(Vec::new(), (0..200).map(cached).collect(), WriteOptions::default()).await.unwrap();
+        sleep(2 * SECOND).await;
+        kv.put("a/7".into(), "permanent".into(), WriteOptions::default()).await.unwrap();
+
+        let mut batches = kv.watch(WatchOptions::of(KeyRange::of_prefix(b"a/")));
+        let mut versions = Vec::new();
+        while versions.len() < 199 {
+            versions
+                .extend(batches.next().await.unwrap().unwrap().changes.iter().map(|change| change.version));
+        }
+        versions.dedup();
+        assert_eq!(versions.len(), 1);
+        assert!(exists(&kv, "a/7").await);
     });
 }
 

@@ -39,6 +39,7 @@ pub(super) const FREE_SPACE: &str = "quorate_free_space_bytes";
 pub(super) const DISK_USED: &str = "quorate_disk_used_bytes";
 pub(super) const FAILED_CONDITIONS: &str = "quorate_failed_conditions_total";
 pub(super) const CROSSING_WRITES: &str = "quorate_crossing_writes_total";
+pub(super) const EXPIRY_OVERDUE: &str = "quorate_expiry_overdue_seconds";
 pub(super) const CONNECTIONS: &str = "quorate_connections";
 pub(super) const CONNECTIONS_REFUSED: &str = "quorate_connections_refused_total";
 pub(super) const CALLS_REFUSED: &str = "quorate_calls_refused_total";
@@ -276,6 +277,12 @@ pub(super) const DECLARED: &[Declared] = &[
         Kind::Counter,
         Unit::Count,
         "Writes with keys in several shards that this node has coordinated. Each costs about three times as much as in one shard.",
+    ),
+    Declared(
+        EXPIRY_OVERDUE,
+        Kind::Gauge,
+        Unit::Seconds,
+        "How long the earliest expired key in the shards that this node leads has waited for its deletion. Usually below a second.",
     ),
     Declared(CONNECTIONS, Kind::Gauge, Unit::Count, "Open connections, by port."),
     Declared(
