@@ -22,6 +22,9 @@ use quorate_base::types::duration::months_warning;
 use crate::start::config::flags::ServeFlags;
 use crate::start::options::{DECLARATIONS, OptionError, Options};
 
+const QUOTES: [char; 2] = ['"', '\''];
+const QUOTES_KEPT: &str = "remove the quotes; `docker run --env-file` keeps them as a part of the value";
+
 /// Why the options are invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
@@ -60,6 +63,12 @@ pub enum ConfigError {
         /// The option.
         key: &'static str,
     },
+    /// The data would be stored below the working directory.
+    #[error(
+        "data_dir {} begins with a quote, so it is below the working directory and outside of any volume; {QUOTES_KEPT}",
+        .0.display()
+    )]
+    QuotedDirectory(PathBuf),
     /// A value cannot be parsed.
     #[error("{0}")]
     Value(String),
@@ -94,11 +103,34 @@ pub fn load_with_warnings(flags: &ServeFlags) -> Result<Loaded, ConfigError> {
     };
 
     let options = merge(path, &written, &flags.given)?;
+    check_not_quoted(&options.data_dir)?;
     let warnings = DECLARATIONS.iter().filter_map(|declared| {
         let value = flags.given.get(declared.key).or(written.get(declared.key))?;
-        Some((declared.key, warning(declared.value, value.as_str()?)?))
+        let text = value.as_str()?;
+        let quoted = text
+            .starts_with(QUOTES)
+            .then(|| format!("it begins with a quote; {}", advice_on_quotes(declared.key)));
+        Some((declared.key, quoted.or_else(|| warning(declared.value, text))?))
     });
     Ok(Loaded { options, warnings: warnings.collect() })
+}
+
+/// A directory that has data stays in use.
+fn check_not_quoted(data_dir: &Path) -> Result<(), ConfigError> {
+    let has_data = || std::fs::read_dir(data_dir).is_ok_and(|mut entries| entries.next().is_some());
+    if data_dir.to_string_lossy().starts_with(QUOTES) && !has_data() {
+        return Err(ConfigError::QuotedDirectory(data_dir.to_owned()));
+    }
+    Ok(())
+}
+
+fn advice_on_quotes(key: &str) -> &'static str {
+    match key {
+        "data_dir" => {
+            "the data are below the working directory and outside of any volume; stop the node, move them, and then remove the quotes"
+        }
+        _ => "a shell removes quotes, but `docker run --env-file` keeps them as a part of the value",
+    }
 }
 
 /// The warning for the value of any option of the program. `value_name` is what the help text calls that value.
@@ -209,4 +241,19 @@ fn sentence(error: &figment::Error) -> String {
         kind => kind.to_string(),
     };
     format!("{key}: {what}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quotes_refuse_a_new_data_directory_and_warn_about_other_options() {
+        let loaded = |key: &str, value: &str| {
+            let given = Dict::from([(key.to_owned(), Value::from(value))]);
+            load_with_warnings(&ServeFlags { given, ..ServeFlags::default() })
+        };
+        assert!(matches!(loaded("data_dir", "\"/data\""), Err(ConfigError::QuotedDirectory(_))));
+        assert_eq!(loaded("initial_cluster_token", "'blue'").unwrap().warnings.len(), 1);
+    }
 }
