@@ -514,6 +514,7 @@ components:
         effect: { type: string, enum: [none, unknown] }
         retry: { type: string, enum: [later, same_request_id, after_change] }
         retry_after_ms: { type: integer }
+        history_lost: { type: boolean, description: "Set if the request needs versions that are no longer kept." }
         request_id: { type: string, description: The Idempotency-Key with which to repeat a write whose effect is unknown. }
         condition: { type: integer, description: "The index of the condition that does not hold, from 0. Bounds follow the conditions." }
         out_of_bounds: { type: string, description: The key whose bound does not hold. }

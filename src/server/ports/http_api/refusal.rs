@@ -47,8 +47,11 @@ impl Refusal {
             other => other.to_string(),
         };
         let request = request.filter(|_| effect == Effect::Unknown);
-        let object =
+        let mut object =
             error_object(Some(&message), status::reason(error), (Some(effect), Some(retry)), request);
+        if error.is_history_lost() {
+            object.insert("history_lost".into(), true.into());
+        }
         let header = match (error, retry) {
             (Error::Unauthenticated { .. }, _) => {
                 Some((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer")))
