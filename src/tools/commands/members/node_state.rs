@@ -341,12 +341,12 @@ async fn wait_with(
             continue;
         }
         done_since = None;
-        if standstill.observe(remaining, waiting.elapsed()) {
-            let reason = reason(id, evacuation, admin, context).await;
-            if reason != last_reason {
-                countdown.notify(&format!("no progress for {} s: {reason}", STANDSTILL.as_secs()));
-                last_reason = reason;
-            }
+        if standstill.observe(remaining, waiting.elapsed())
+            && let Some(reason) = reason(id, evacuation, admin, context).await
+            && reason != last_reason
+        {
+            countdown.notify(&format!("no progress for {} s: {reason}", STANDSTILL.as_secs()));
+            last_reason = reason;
         }
     }
 }
@@ -373,30 +373,34 @@ fn canceled(name: &str, duty: Duty, evacuation: Evacuation) -> Failure {
 }
 
 /// Explains why there is no progress, for one of the remaining shards. An error is only shown: waiting
-/// continues.
-async fn reason(node: NodeId, evacuation: Evacuation, admin: &Admin, context: &Context) -> String {
+/// continues. `None` if all of them are being moved; the line of progress describes that.
+async fn reason(node: NodeId, evacuation: Evacuation, admin: &Admin, context: &Context) -> Option<String> {
     let each = context.timeout().min(NODE_DEADLINE);
     let query = OverviewQuery { shards: true };
     let overview = match admin.overview(query, Some(each)).await {
         Ok(overview) => overview,
-        Err(error) => return error.to_string(),
+        Err(error) => return Some(error.to_string()),
     };
     if overview.paused {
         let resume = context.command("placement resume", &[]);
-        return format!("placement is paused; to resume it: {resume}");
+        return Some(format!("placement is paused; to resume it: {resume}"));
     }
     let Some(shard) = evacuation.remaining_shard(&overview, node) else {
-        return "placement has not received all reports yet".to_owned();
+        return Some("placement has not received all reports yet".to_owned());
     };
+    if overview.operators.iter().any(|it| it.shard == shard && it.from_node == Some(node)) {
+        return None;
+    }
+
     let held = explain::held_back(admin, shard, each).await.unwrap_or_else(|failure| failure.to_string());
     let held = Nodes::listed(&overview).in_text(&held);
     let group = shard.group();
-    match lack(node, evacuation, shard, &overview) {
+    Some(match lack(node, evacuation, shard, &overview) {
         Some(lack) => {
             format!("{group}: {held}\n{}", lack.advice(&overview, |words| context.command(words, &[])))
         }
         None => format!("{group}: {held}"),
-    }
+    })
 }
 
 /// What the cluster lacks for one of the remaining shards, or for placement's group.
