@@ -27,7 +27,7 @@ const TIPS: &[(&[Guess<'static>], &str)] = &[
     ),
     (&[Command("keys")], "to list keys, use 'quorate scan --keys-only --prefix PREFIX'"),
     (
-        &[Command("list"), Command("ls"), Refused("get", "--prefix"), Word("scan")],
+        &[Command("list"), Refused("get", "--prefix"), Word("scan")],
         "to list the keys with a prefix, use 'quorate scan --prefix PREFIX'",
     ),
     (&[Command("count"), Command("dbsize")], "to count keys, use 'quorate scan --count --prefix PREFIX'"),

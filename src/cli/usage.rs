@@ -142,7 +142,7 @@ mod tests {
             ("DEL a", "'quorate delete KEY'"),
             ("--endpoints a:1 rm a", "'quorate delete KEY'"),
             ("keys *", "'quorate scan --keys-only"),
-            ("ls", "'quorate scan --prefix"),
+            ("list", "'quorate scan --prefix"),
             ("get --prefix a/", "'quorate scan --prefix"),
             ("get a/ --prefix", "'quorate scan --prefix"),
             ("scan a/", "'quorate scan --prefix"),

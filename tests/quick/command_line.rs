@@ -826,7 +826,9 @@ async fn an_import_accepts_common_json_output_or_describes_the_format() {
         (&got, None),
         (&utf_16, None),
         (&with_mark, None),
-        (&array, Some("line 1: the input is a JSON array")),
+        (&array, None),
+        (br#"[{"key":"k","flags":0,"value":"dg=="}]"#, Some("import it with --consul")),
+        (b"K=v\n", Some("line 1: the input looks like a .env file")),
         (b"key,value\nk,v\n", Some("line 1: the input looks like CSV")),
         (b"\x1f\x8b\x08\0\0\0\0\0", Some("compressed with gzip")),
     ] {
@@ -843,6 +845,25 @@ async fn an_import_accepts_common_json_output_or_describes_the_format() {
             assert!(other.state().data.is_empty());
         }
     }
+}
+
+#[tokio::test]
+async fn ls_prints_one_level() {
+    let cluster = Cluster::new();
+    let large = (0..100).map(|number| format!("app/large/{number}"));
+    let flat = (10..50).map(|number| format!("flat/{number}"));
+    for key in large.chain(flat).chain(["app", "app/", "app/a", "app/a/b/c", "app/z"].map(String::from)) {
+        run_command(&cluster, &["put", &key, "v"]).await;
+    }
+
+    assert_eq!(run_command(&cluster, &["ls"]).await.out(), "app\napp/\nflat/\n");
+    assert_eq!(
+        run_command(&cluster, &["ls", "app/"]).await.out(),
+        "app/\napp/a\napp/a/\napp/large/\napp/z\n"
+    );
+    assert_eq!(run_command(&cluster, &["ls", "flat/"]).await.out().lines().count(), 40);
+    let first = run_command(&cluster, &["ls", "app/l", "--separator", "g", "-o", "json"]).await;
+    assert_eq!(first.out(), "{\"folder\":true,\"key\":\"app/larg\"}\n");
 }
 
 fn records_in(bytes: &[u8]) -> Vec<String> {

@@ -21,7 +21,7 @@ use crate::commands::admin::{cluster, keyspace, operator, placement, rule};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::copies::{backup, etcd, export, import, restore, standby};
-use crate::commands::data::{add, delete, keys, lock, scan, txn, watch};
+use crate::commands::data::{add, delete, keys, lock, ls, scan, txn, watch};
 use crate::commands::measure::bench;
 use crate::commands::members::{node, recover};
 use crate::commands::past::{history, revert};
@@ -45,6 +45,8 @@ pub enum Command {
     Txn(txn::TxnArgs),
     /// List keys in order
     Scan(scan::ScanArgs),
+    /// List the keys and folders below a prefix
+    Ls(ls::LsArgs),
     /// Print changes of keys as they happen
     Watch(watch::WatchArgs),
     /// Run a command while holding a lock
@@ -53,7 +55,7 @@ pub enum Command {
     History(history::HistoryArgs),
     /// Undo a mistake: give keys the values that they had at an earlier moment
     Revert(Box<revert::RevertArgs>),
-    /// Import records from a JSON Lines file, such as an export
+    /// Import records from a JSON file, such as an export
     Import(import::ImportArgs),
     /// Export all records, or a range of them, as JSON Lines
     Export(export::ExportArgs),
@@ -137,6 +139,7 @@ async fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Cas(args) => keys::cas(args, context).await,
         Command::Add(args) => add::run(args, context).await,
         Command::Txn(args) => txn::run(args, context).await,
+        Command::Ls(args) => ls::run(args, context).await,
         Command::Scan(args) => scan::run(args, context).await,
         Command::Watch(args) => watch::run(args, context).await,
         Command::Lock(args) => lock::run(args, context).await,

@@ -5,6 +5,7 @@ pub mod text;
 pub mod token;
 pub mod global;
 pub mod render;
+pub(crate) mod json_nesting;
 pub mod records;
 pub mod environment;
 pub mod progress;

@@ -16,10 +16,22 @@ use quorate_base::types::keyspace::{
 };
 use quorate_base::types::{Key, Ttl, Value};
 
-use crate::commands::common::text;
+use crate::commands::common::{json_nesting, text};
 
 /// Maximum line length: the longest value with every byte written as `\u0000`, plus 64 KiB for the key.
 pub const LINE_BYTES_MAX: usize = 6 * ETCD_RECORD_BYTES_MAX + 64 * 1024;
+
+/// The refusal of a record of Consul in the other dialect.
+pub const OF_CONSUL: &str =
+    "the input looks like the output of `consul kv export`, whose values are base64; import it with --consul";
+
+/// The program that has written a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Dialect {
+    Quorate,
+    /// `consul kv export`: each record has `flags`, and its value is base64.
+    Consul,
+}
 
 /// The content of a line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,13 +59,15 @@ pub struct Record {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Fields {
-    key: Option<Json>,
+    key: Option<Box<RawValue>>,
     key_base64: Option<Json>,
     value: Option<Box<RawValue>>,
     value_base64: Option<Json>,
     ttl_s: Option<Json>,
     hash_keyspace: Option<String>,
     keyspace: Option<KeyspaceFields>,
+    /// Only Consul writes this.
+    flags: Option<IgnoredAny>,
     // Printed by `get` and `scan`, and ignored: a stored record gets a new version.
     #[serde(rename = "version")]
     _version: Option<IgnoredAny>,
@@ -83,6 +97,11 @@ enum Kind {
 
 /// Parses one line and checks the size limits. The error is a message for the user.
 pub fn parse(line: &[u8]) -> Result<Line, String> {
+    parse_as(line, Dialect::Quorate)
+}
+
+/// Like [`parse`]. No record is valid in both dialects.
+pub fn parse_as(line: &[u8], dialect: Dialect) -> Result<Line, String> {
     if line.len() > LINE_BYTES_MAX {
         return Err(format!("the line has more than {LINE_BYTES_MAX} bytes"));
     }
@@ -90,12 +109,26 @@ pub fn parse(line: &[u8]) -> Result<Line, String> {
         let column = error.valid_up_to() + 1;
         return Err(format!("the text is not UTF-8 at column {column}: save the file as UTF-8"));
     }
+    if line.starts_with(b"[") {
+        return Err(
+            "this is an array, but a record is an object such as {\"key\":\"a\",\"value\":\"b\"}".to_owned()
+        );
+    }
     let fields: Fields = serde_json::from_slice(line).map_err(|error| explained(&error, line))?;
     if let Some(keyspace) = fields.keyspace {
         return keyspace.read().map(Line::Keyspace);
     }
-    let key = field("key", fields.key, fields.key_base64)?;
-    let value = field("value", fields.value.as_deref().map(text_of).transpose()?, fields.value_base64)?;
+
+    let key = field("key", fields.key.as_deref().map(key_of).transpose()?, fields.key_base64)?;
+    let text = fields.value.as_deref().map(text_of).transpose()?;
+    let value = match (dialect, fields.flags) {
+        (Dialect::Quorate, None) => field("value", text, fields.value_base64)?,
+        (Dialect::Consul, Some(_)) => field("value", fields.value_base64, text)?,
+        (Dialect::Quorate, Some(_)) => return Err(OF_CONSUL.to_owned()),
+        (Dialect::Consul, None) => {
+            return Err("flags is missing, so this is no export of Consul; leave out --consul".to_owned());
+        }
+    };
     if key.is_empty() {
         return Err("the key is empty".to_string());
     }
@@ -116,21 +149,31 @@ pub fn parse(line: &[u8]) -> Result<Line, String> {
 /// Recognizes other formats by the first line. Returns an error that says how to convert the file.
 pub fn other_format(first_line: &[u8]) -> Option<&'static str> {
     match first_line {
-        [b'[', ..] => Some(
-            "the input is a JSON array, but import needs one object on each line; convert it with: jq -c '.[]' FILE",
-        ),
-        [b'{'] | [b'{', b'\r', ..] => Some(
-            "the input has JSON objects over several lines, but import needs one on each line; convert it with: jq -c . FILE",
-        ),
         line if line.starts_with(br#"{"header":"#) => Some(
             "the input looks like the JSON of etcdctl; to copy the keys of an etcd, use: quorate etcd copy --from URL",
         ),
-        [b'{', ..] => None,
+        [b'{' | b'[', ..] => None,
+        line if is_variable(line) => Some(
+            "the input looks like a .env file, but import needs JSON objects such as {\"key\":\"a\",\"value\":\"b\"}; \
+             to store the whole file as one value, use: quorate put KEY < FILE",
+        ),
         line if line.iter().any(|byte| b",;\t".contains(byte)) => Some(
             "the input looks like CSV, but import needs a JSON object on each line, such as {\"key\":\"a\",\"value\":\"b\"}",
         ),
         _ => None,
     }
+}
+
+/// Whether the line is a comment, or sets a variable.
+fn is_variable(line: &[u8]) -> bool {
+    let line = line.strip_prefix(b"export ").unwrap_or(line);
+    let name_length =
+        line.iter().take_while(|byte| byte.is_ascii_alphanumeric() || b"_.".contains(byte)).count();
+    // Spreadsheets name their separator in this way.
+    let sets = name_length > 0
+        && line[name_length..].trim_ascii_start().starts_with(b"=")
+        && !line.starts_with(b"sep=");
+    sets || line.starts_with(b"#")
 }
 
 /// Formats a record, without the line end.
@@ -192,29 +235,39 @@ fn field(name: &str, text: Option<Json>, base64: Option<Json>) -> Result<Bytes, 
     }
 }
 
-/// The content of a string. Any other JSON is stored as it is written, so that numbers keep their digits.
+/// A whole number keeps its digits. Another notation could stand for several keys.
+fn key_of(key: &RawValue) -> Result<Json, String> {
+    let written = key.get();
+    let is_whole = written.trim_start_matches('-').bytes().all(|byte| byte.is_ascii_digit());
+    if written.starts_with('"') {
+        serde_json::from_str(written).map_err(|error| format!("key: {}", without_location(&error)))
+    } else if is_whole {
+        Ok(written.into())
+    } else {
+        Err(format!(
+            "key is {}, but must be a string or a whole number of digits only",
+            text::shown(written.as_bytes())
+        ))
+    }
+}
+
+/// The content of a string. Any other JSON is stored as it is written, so that numbers keep their digits. If it has several
+/// lines, it loses its white space, which depends on the program that has saved the file.
 fn text_of(value: &RawValue) -> Result<Json, String> {
     match value.get() {
         string if string.starts_with('"') => {
             serde_json::from_str(string).map_err(|error| format!("value: {}", without_location(&error)))
         }
+        lines if lines.contains(['\n', '\r']) => Ok(json_nesting::without_white_space(lines).into()),
         other => Ok(other.into()),
     }
 }
 
-/// Other types are not converted: that could change the digits of a number or the order of fields.
 fn string(name: &str, content: Json) -> Result<String, String> {
-    let kind = match content {
-        Json::String(text) => return Ok(text),
-        Json::Null => "null",
-        Json::Bool(_) => "true or false",
-        Json::Number(_) => "a number",
-        Json::Array(_) => "an array",
-        Json::Object(_) => "an object",
+    let Json::String(text) = content else {
+        return Err(format!("{name} must be a string"));
     };
-    Err(format!(
-        "{name} is {kind}, but must be a string; convert the file with: jq -c '.{name} |= tostring' FILE"
-    ))
+    Ok(text)
 }
 
 /// Also accepts `3600.0`: pandas writes all numbers of a column in this way if a cell is empty.
@@ -279,6 +332,20 @@ mod tests {
     }
 
     #[test]
+    fn numbers_keep_their_digits_in_keys_and_in_values_of_several_lines() {
+        check(r#"{"key":17900000000000000000001,"value":-1}"#, b"17900000000000000000001", b"-1");
+        check("{\"key\":-7,\"value\":[\r\n 1.10,\r\n \"a \\\" b\"]}", b"-7", br#"[1.10,"a \" b"]"#);
+    }
+
+    #[test]
+    fn a_record_of_consul_needs_its_dialect() {
+        let line = r#"{"key":"a","flags":0,"value":"Yg=="}"#;
+        refused(line, OF_CONSUL);
+        assert_eq!(parse_as(line.as_bytes(), Dialect::Consul), parse(br#"{"key":"a","value":"b"}"#));
+        assert!(parse_as(br#"{"key":"a","value":"Yg=="}"#, Dialect::Consul).is_err());
+    }
+
+    #[test]
     fn the_output_of_get_and_scan_is_a_valid_record() {
         let got = r#"{"key":"a","value":"b","version":"115582238728060928","as_of":"1"}"#;
         check(got, b"a", b"b");
@@ -320,9 +387,9 @@ mod tests {
     #[test]
     fn other_formats_are_recognized() {
         for (line, expected) in [
-            ("[", Some("JSON array")),
-            (r#"[{"key":"a","value":"b"}]"#, Some("JSON array")),
-            ("{", Some("over several lines")),
+            ("PORT=80,81", Some(".env")),
+            ("export HOME_2 = a", Some(".env")),
+            ("sep=;", Some("CSV")),
             (r#"{"header":{"revision":2},"kvs":[{"key":"YQ=="}]}"#, Some("quorate etcd copy")),
             ("key;value", Some("CSV")),
             ("a\tb", Some("CSV")),
@@ -344,8 +411,8 @@ mod tests {
         );
         refused(r#"{"key":"","value":"b"}"#, "the key is empty");
         refused(
-            r#"{"key":1,"value":"b"}"#,
-            "key is a number, but must be a string; convert the file with: jq -c '.key |= tostring' FILE",
+            r#"{"key":1e3,"value":"b"}"#,
+            "key is 1e3, but must be a string or a whole number of digits only",
         );
         for json in ["1.10", "123456789012345678901234567890", r#"{"b": [1, true], "a":null}"#] {
             let Ok(Line::Record(record)) = parse(format!(r#"{{"key":"a","value": {json} }}"#).as_bytes())

@@ -1,4 +1,4 @@
-//! `quorate import`: stores the records of a JSON Lines file.
+//! `quorate import`: stores the records of a JSON file.
 //!
 //! A regular file is checked completely before the first write. Standard input is checked while it is stored,
 //! so records before an invalid line are stored. Records are first mapped to their stored keys, which
@@ -9,6 +9,7 @@
 use std::fs::File;
 use std::io;
 use std::io::Read;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,11 +35,11 @@ use crate::backup::window::Window;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{EXIT_ERROR, Failure, Retry};
 use crate::commands::common::progress::Progress;
-use crate::commands::common::records::{Line, Record};
+use crate::commands::common::records::{Dialect, Line, Record};
 use crate::commands::common::text;
 use crate::commands::copies::etcd_import::EtcdImport;
 use crate::commands::copies::import_preview::Preview;
-use crate::commands::copies::lines::Item;
+use crate::commands::copies::lines::{Item, Reading};
 use crate::commands::copies::record_mapper::RecordMapper;
 use crate::commands::copies::{etcd_import, lines};
 
@@ -53,6 +54,8 @@ const RECORDS_WAITING_MAX: usize = 64;
 const BURST_RECORDS_MIN: u64 = 256;
 /// The rate limit applies to this period, since timers are too coarse for single records.
 const RATE_WINDOW: Duration = Duration::from_millis(50);
+/// From the year 2001 to 2096.
+const UNIX_TIMES_S: Range<u32> = 1_000_000_000..4_000_000_000;
 /// How often the progress is shown while no write ends.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -61,7 +64,9 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 The file is JSON Lines in UTF-8 or UTF-16, with one object on each line:
   {\"key\": TEXT, \"value\": TEXT}
 Binary data is base64 in key_base64 and value_base64 instead. Import reads the output of `export`,
-`scan -o json` and `get -o json`. JSON arrays, CSV and compressed files are refused.
+`scan -o json` and `get -o json`. It also reads an array of such objects, and objects over several
+lines; each of them then counts as a line. A key can be a whole number. CSV and compressed files
+are refused.
 
 If the file was written by `export --keyspaces`, missing keyspaces are created. With --keyspace,
 keys are relative to the keyspace, as `export --keyspace` writes them.
@@ -91,6 +96,9 @@ pub struct ImportArgs {
     /// Leave out the keys of etcd clients
     #[arg(long)]
     without_etcd: bool,
+    /// The file is from `consul kv export`, whose values are base64. Its flags are not stored
+    #[arg(long)]
+    consul: bool,
     /// Maximum number of records that are being stored at the same time
     #[arg(long, value_name = "N", default_value_t = 16_384, value_parser = clap::value_parser!(u64).range(1..=65_536))]
     in_flight: u64,
@@ -141,8 +149,8 @@ pub async fn run(args: ImportArgs, context: &Context) -> Result<(), Failure> {
     let kv = new_kv()?;
 
     let (sender, lines) = mpsc::channel(GROUPS_WAITING_MAX);
-    let from_line = first_line(&args, within.as_ref());
-    let reader = tokio::task::spawn_blocking(move || lines::read_items(source, from_line, &sender));
+    let reading = reading(&args, within.as_ref());
+    let reader = tokio::task::spawn_blocking(move || lines::read_items(source, reading, &sender));
     let (sender, records) = mpsc::channel(RECORDS_WAITING_MAX);
     let mapping = map_all(&mut record_mapper, lines, sender, context);
 
@@ -212,9 +220,10 @@ async fn end_of_input(reader: JoinHandle<io::Result<()>>, file: &str) -> Result<
     })
 }
 
-/// The first line to read. All keys of an etcd keyspace are imported together.
-fn first_line(args: &ImportArgs, within: Option<&Keyspace>) -> u64 {
-    if within.is_some_and(Keyspace::is_for_etcd) { 1 } else { args.from_line }
+fn reading(args: &ImportArgs, within: Option<&Keyspace>) -> Reading {
+    // All keys of an etcd keyspace are imported together.
+    let from_line = if within.is_some_and(Keyspace::is_for_etcd) { 1 } else { args.from_line };
+    Reading { from_line, dialect: if args.consul { Dialect::Consul } else { Dialect::Quorate } }
 }
 
 /// Opens the source. Checks a regular file completely and returns its length.
@@ -241,11 +250,12 @@ async fn open(
         return Ok((Box::new(file), None));
     }
     let within = record_mapper.within().cloned();
-    let (path, from_line) = (args.file.clone(), first_line(args, within.as_ref()));
-    let check = move || lines::check_file(Path::new(&path), from_line, within.as_ref());
+    let (path, reading) = (args.file.clone(), reading(args, within.as_ref()));
+    let check = move || lines::check_file(Path::new(&path), reading, within.as_ref());
     let found = tokio::task::spawn_blocking(check).await;
     let found = found.map_err(|error| Failure::error(error.to_string()))?;
-    let found = found.map_err(refused)?;
+    let found =
+        found.map_err(|error| Failure::bad_input(format!("{name}: {error}; nothing was imported")))?;
     if !found.bad.is_empty() {
         let mut message = format!("{name}: nothing was imported");
         for (line, reason) in found.bad {
@@ -283,8 +293,13 @@ async fn map_all(
     records: mpsc::Sender<Item<Result<Record, Failure>>>,
     context: &Context,
 ) {
+    let mut has_warned = false;
     while let Some(group) = groups.recv().await {
         for item in group {
+            if !has_warned && let Some(warning) = ttl_warning(&item) {
+                context.environment.notify(warning);
+                has_warned = true;
+            }
             let mapped = match item.content {
                 Ok(content) => record_mapper.map_line(content, context).await,
                 Err(reason) => Err(Failure::bad_input(reason)),
@@ -299,6 +314,16 @@ async fn map_all(
             }
         }
     }
+}
+
+/// Other stores take the time at which a key ends.
+fn ttl_warning(item: &Item<Result<Line, String>>) -> Option<String> {
+    let Ok(Line::Record(Record { ttl: Some(ttl), .. })) = &item.content else { return None };
+    let seconds = ttl.seconds();
+    let years = seconds / (365 * 24 * 3_600);
+    UNIX_TIMES_S.contains(&seconds).then(|| {
+        format!("warning: line {}: ttl_s {seconds} means {years} years from now; it is a duration, not a Unix time", item.line)
+    })
 }
 
 /// A batch with the result of its write.
@@ -543,6 +568,7 @@ fn continue_command(args: &ImportArgs, line: u64, context: &Context) -> String {
     let flags: Vec<_> = [keyspace, rate, began_after, from_line].into_iter().flatten().collect();
 
     let etcd = if args.without_etcd { " --without-etcd" } else { "" };
+    let consul = if args.consul { " --consul" } else { "" };
     let dry_run = if args.dry_run { " --dry-run" } else { "" };
-    context.command(&format!("import {}{etcd}{dry_run}", shell_word(&args.file)), &flags)
+    context.command(&format!("import {}{etcd}{consul}{dry_run}", shell_word(&args.file)), &flags)
 }

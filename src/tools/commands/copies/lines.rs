@@ -1,4 +1,4 @@
-//! Reads the numbered lines of an import, one at a time.
+//! Reads the numbered lines of an import, one at a time. In an array, or with objects over several lines, each object counts as a line.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -12,9 +12,10 @@ use tokio::sync::mpsc;
 use quorate_api::standby_record::etcd_keyspace_of;
 use quorate_base::types::keyspace::{Keyspace, KeyspaceName};
 
-use crate::commands::common::records::{Line, Record};
+use crate::commands::common::records::{Dialect, Line, Record};
 use crate::commands::common::{input, records};
 use crate::commands::copies::keyspace_map::KeyspaceMap;
+use crate::commands::copies::objects::{self, Objects};
 
 const BAD_LINES_SHOWN_MAX: usize = 10;
 /// How far to look for the end of the next line. Longer lines gain little from being sent together.
@@ -49,9 +50,16 @@ pub struct Found {
     pub etcd_keyspaces: BTreeSet<KeyspaceName>,
 }
 
+/// How the lines are read.
+#[derive(Debug, Clone, Copy)]
+pub struct Reading {
+    pub from_line: u64,
+    pub dialect: Dialect,
+}
+
 /// Checks all lines of a file. `within` is the keyspace given with `--keyspace`. Blocks while it reads.
-pub fn check_file(path: &Path, from_line: u64, within: Option<&Keyspace>) -> io::Result<Found> {
-    let mut items = Items::new(File::open(path)?, from_line)?;
+pub fn check_file(path: &Path, reading: Reading, within: Option<&Keyspace>) -> io::Result<Found> {
+    let mut items = Items::new(File::open(path)?, reading)?;
     let mut found = Found::default();
     let mut seen = BTreeSet::new();
     while let Some(item) = items.next()? {
@@ -76,7 +84,8 @@ pub fn check_file(path: &Path, from_line: u64, within: Option<&Keyspace>) -> io:
             },
             Err(reason) => found.bad.push((line, reason)),
         }
-        let may_be_endless = items.lines.is_cut && !found.bad.is_empty();
+        let may_be_endless =
+            matches!(&items.parts, Parts::Lines(lines) if lines.is_cut) && !found.bad.is_empty();
         if items.is_other_format || may_be_endless || found.bad.len() == BAD_LINES_SHOWN_MAX {
             break;
         }
@@ -91,15 +100,15 @@ pub fn check_file(path: &Path, from_line: u64, within: Option<&Keyspace>) -> io:
 /// next read, which can block or fail.
 pub fn read_items(
     source: impl Read + Send + 'static,
-    from_line: u64,
+    reading: Reading,
     sender: &mpsc::Sender<Vec<Item<Result<Line, String>>>>,
 ) -> io::Result<()> {
-    let mut items = Items::new(source, from_line)?;
+    let mut items = Items::new(source, reading)?;
     let mut group = Vec::new();
     while let Some(item) = items.next()? {
         let is_bad = item.content.is_err();
         // Before `from_line`, the next line may be skipped.
-        let has_next = item.line >= from_line && items.lines.has_buffered_object();
+        let has_next = item.line >= reading.from_line && items.parts.has_buffered_object();
         group.push(item);
         if has_next && !is_bad {
             continue;
@@ -111,43 +120,67 @@ pub fn read_items(
     Ok(())
 }
 
-/// Visits the valid records of a source. Blocks while it reads.
+/// Visits the valid records of a source, in any dialect. Blocks while it reads.
 pub fn for_each_record(source: impl Read + Send + 'static, mut visit: impl FnMut(Record)) -> io::Result<()> {
-    let mut items = Items::new(source, 1)?;
-    while let Some(item) = items.next()? {
-        if let Ok(Line::Record(record)) = item.content {
+    let mut parts = Parts::of(source)?;
+    while let Some((_, _, text)) = parts.next()? {
+        if let Ok(Line::Record(record)) =
+            records::parse(text).or_else(|_| records::parse_as(text, Dialect::Consul))
+        {
             visit(record);
         }
     }
     Ok(())
 }
 
+/// The texts of the records of a source.
+enum Parts {
+    Lines(Lines<Box<dyn Read + Send>>),
+    Objects(Objects<Box<dyn Read + Send>>),
+}
+
+impl Parts {
+    fn of(source: impl Read + Send + 'static) -> io::Result<Parts> {
+        let (source, has_objects) = objects::inspect(input::text(source)?)?;
+        Ok(if has_objects { Parts::Objects(Objects::new(source)) } else { Parts::Lines(Lines::new(source)) })
+    }
+
+    fn next(&mut self) -> io::Result<Option<(u64, u64, &[u8])>> {
+        match self {
+            Parts::Lines(lines) => lines.next(),
+            Parts::Objects(objects) => objects.next(),
+        }
+    }
+
+    fn has_buffered_object(&self) -> bool {
+        match self {
+            Parts::Lines(lines) => lines.has_buffered_object(),
+            Parts::Objects(objects) => objects.has_buffered_object(),
+        }
+    }
+}
+
 struct Items {
-    lines: Lines<Box<dyn Read + Send>>,
-    from_line: u64,
+    parts: Parts,
+    reading: Reading,
     is_first: bool,
     /// The first line shows that the whole file has another format.
     is_other_format: bool,
 }
 
 impl Items {
-    fn new(source: impl Read + Send + 'static, from_line: u64) -> io::Result<Items> {
-        Ok(Items {
-            lines: Lines::new(input::text(source)?),
-            from_line,
-            is_first: true,
-            is_other_format: false,
-        })
+    fn new(source: impl Read + Send + 'static, reading: Reading) -> io::Result<Items> {
+        Ok(Items { parts: Parts::of(source)?, reading, is_first: true, is_other_format: false })
     }
 
     /// The next line that is not blank, parsed or with the reason why it is invalid.
     fn next(&mut self) -> io::Result<Option<Item<Result<Line, String>>>> {
-        while let Some((line, bytes, text)) = self.lines.next()? {
+        while let Some((line, bytes, text)) = self.parts.next()? {
             if text.is_empty() {
                 continue;
             }
-            let mut content = records::parse(text);
-            if line < self.from_line && !is_of_etcd(&content) {
+            let mut content = records::parse_as(text, self.reading.dialect);
+            if line < self.reading.from_line && !is_of_etcd(&content) {
                 continue;
             }
             if self.is_first
@@ -156,6 +189,11 @@ impl Items {
             {
                 self.is_other_format = true;
                 content = Err(reason.to_owned());
+            }
+            self.is_other_format |= content.as_ref().is_err_and(|reason| reason == records::OF_CONSUL);
+            if matches!(self.parts, Parts::Objects(_)) && !self.is_other_format {
+                content = content
+                    .map_err(|reason| format!("{reason} (in this input, each record counts as a line)"));
             }
             self.is_first = false;
             return Ok(Some(Item { line, bytes, content }));
@@ -305,11 +343,16 @@ mod tests {
         }
         let text = "{\"key\":\"a\",\"value\":\"b\"}\n\n".repeat(1_000) + "{";
         let (sender, mut groups) = mpsc::channel(1_000);
-        let error = read_items(io::Cursor::new(text).chain(Broken), 1, &sender).unwrap_err();
+        let error = read_items(
+            io::Cursor::new(text).chain(Broken),
+            Reading { from_line: 1, dialect: Dialect::Quorate },
+            &sender,
+        )
+        .unwrap_err();
         let sizes: Vec<usize> =
             std::iter::from_fn(|| groups.try_recv().ok()).map(|group| group.len()).collect();
         assert_eq!((error.kind(), sizes.iter().sum::<usize>()), (io::ErrorKind::BrokenPipe, 1_000));
-        assert!(sizes.len() <= 2, "{sizes:?}");
+        assert!(sizes.len() <= 3, "{sizes:?}");
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Commands that copy data: import, export, backup, restore, standby, and the copy of an etcd.
 
 pub mod keyspace_map;
+mod objects;
 pub mod lines;
 pub mod etcd_import;
 pub mod record_mapper;

@@ -2,6 +2,7 @@
 
 pub mod keys;
 pub mod scan;
+pub mod ls;
 pub mod delete;
 pub mod add;
 pub(crate) mod watch_portion;
