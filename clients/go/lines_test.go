@@ -180,7 +180,7 @@ func TestPanicEndsATurn(t *testing.T) {
 
 func TestThirdRunDelaysWritesAndNeedsNoPermit(t *testing.T) {
 	page, read := scanned(), versions(1, 1)
-	answers := []any{read, page, refusedAt(1), read, page, refusedAt(0), named("invalid"), read, page, done}
+	answers := []any{read, page, refusedAt(1), read, page, refusedAt(0), named("invalid"), read, page, done, read}
 	scripted(t, answers, func(t *testing.T, db *Client, s *script) {
 		runs := 0
 		is(t, db.Transact(t.Context(), func(tx *Tx) error {
@@ -191,7 +191,10 @@ func TestThirdRunDelaysWritesAndNeedsNoPermit(t *testing.T) {
 			tx.Scan(Prefix("range/"))
 			return tx.Put("c", nil)
 		}), nil)
-		equal(t, sent[batchGetRequest](s, 6), batchGetRequest{Keys: []string{"a", "b"}, DelayWrites: true})
+		end := sent[batchGetRequest](s, 10)
+		equal(t, end.DelayID != 0 && !end.DelayWrites, true)
+		equal(t, sent[batchGetRequest](s, 6), batchGetRequest{Keys: end.Keys, DelayWrites: true, DelayID: end.DelayID})
+		equal(t, end.Keys, []string{"a", "b"})
 		equal(t, sent[batchGetRequest](s, 7).DelayWrites, false)
 	})
 }

@@ -103,6 +103,7 @@ type batchGetRequest struct {
 	Keyspace    string     `pb:"4"`
 	Freshness   *freshness `pb:"5"`
 	DelayWrites bool       `pb:"6"`
+	DelayID     uint64     `pb:"7"`
 }
 
 type batchGetItem struct {

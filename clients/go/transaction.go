@@ -28,6 +28,8 @@ const (
 	// After so many conflicts, each run delays the writes of all keys that the last one has read.
 	conflictsBeforeDelay = 2
 	delayedKeysMax       = 1000 // the most keys of one request
+	// After this time, the nodes have ended the delay by themselves.
+	delayEndMax = 250 * time.Millisecond
 )
 
 // Transact runs a function and applies its changes together, as if no other write happened in between. It takes
@@ -88,18 +90,21 @@ func (t *transaction) run(function func(*Tx) error) (runsAgain bool, err error) 
 	}
 	returned = cmp.Or(returned, tx.err)
 
+	var ahead *condition
 	if returned != nil || len(tx.changes) == 0 {
 		// An outdated value may also have caused the error of the function.
 		err = tx.confirm(t.lock, returned == nil)
 	} else {
-		var ahead *condition
-		if ahead, err = t.maybeCommit(tx, time.Since(began)); ahead != nil {
-			return t.awaitTurn(t.join(*ahead), time.Since(began), conflict(ahead))
-		}
+		ahead, err = t.maybeCommit(tx, time.Since(began))
 	}
+	took := time.Since(began)
+	tx.endDelay()
 
+	if ahead != nil {
+		return t.awaitTurn(t.join(*ahead), took, conflict(ahead))
+	}
 	if lost, _ := errors.AsType[*Error](err); errors.Is(err, ErrConflict) {
-		return t.waitAfter(lost, tx, time.Since(began))
+		return t.waitAfter(lost, tx, took)
 	}
 	// The caller must not act on an error of the function that could not be confirmed.
 	return false, cmp.Or(err, returned)

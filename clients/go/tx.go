@@ -7,6 +7,7 @@ import (
 	"cmp"
 	"context"
 	"maps"
+	"math/rand/v2"
 	"slices"
 	"strconv"
 	"time"
@@ -28,6 +29,7 @@ type Tx struct {
 	changes  map[string]change
 	added    []string          // the keys whose first change was an addition, in that order
 	bounds   map[string]bounds // of the stored numbers; they stay after a put or a delete
+	delay    *batchGetRequest  // that has delayed other writes for this run
 
 	isRunning     bool
 	err           error // the first one
@@ -209,9 +211,22 @@ func (tx *Tx) delayWrites(keys []string) {
 	defer cancel()
 
 	tx.client = &Client{sender: tx.client.sender, keyspace: tx.client.keyspace, isUrgent: true}
-	message := &batchGetRequest{Keys: keys, Keyspace: tx.client.keyspace, DelayWrites: true}
+	tx.delay = &batchGetRequest{Keys: keys, Keyspace: tx.client.keyspace, DelayWrites: true, DelayID: rand.Uint64() | 1}
 	// No result depends on the delay, and the reads of the function report an outage.
-	read[struct{}](ctx, tx.client, methodBatchGet, message, nil, nil)
+	read[struct{}](ctx, tx.client, methodBatchGet, tx.delay, nil, nil)
+}
+
+// endDelay lets the delayed writes continue, whatever the result of the run is.
+func (tx *Tx) endDelay() {
+	if tx.delay == nil {
+		return
+	}
+	ctx, cancel := context.WithTimeout(tx.ctx, delayEndMax)
+	defer cancel()
+
+	tx.delay.DelayWrites = false
+	read[struct{}](ctx, tx.client, methodBatchGet, tx.delay, nil, nil)
+	tx.delay = nil
 }
 
 func (tx *Tx) readKeys(keys []string) error {

@@ -5,6 +5,7 @@ mod scan;
 pub use scan::{Cursor, KeyPage};
 
 use std::num::NonZeroU32;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -347,9 +348,15 @@ impl Kv {
         Ok((found, answered))
     }
 
-    /// Asks the leaders of these keys to delay the writes that change them without a read.
-    pub(super) async fn delay_writes(&self, keys: Vec<Key>, deadline: Option<Duration>) -> Result<()> {
-        let get = BatchGet { keys, read: ReadKind::Follower, delays_writes: true };
+    /// Asks the leaders of these keys to delay the writes that change them without a read, or to end that.
+    pub(super) async fn set_delay(
+        &self,
+        keys: Vec<Key>,
+        id: NonZeroU64,
+        delays_writes: bool,
+        deadline: Option<Duration>,
+    ) -> Result<()> {
+        let get = BatchGet { keys, read: ReadKind::Follower, delays_writes, delay_id: Some(id) };
         let request = KeyRequest::batch_get(get).within(self.keyspace_position(None));
         self.sender.send(request, deadline).await.map(drop)
     }

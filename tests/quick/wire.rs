@@ -914,6 +914,7 @@ fn one_of_each_request() -> Vec<Request> {
             keys: vec![key(), "absent".into()],
             read: ReadKind::Follower,
             delays_writes: true,
+            delay_id: 7.try_into().ok(),
         })),
         Request::Keys(KeyRequest::Scan(scan)),
         write(WriteKind::WithRanges { requirements, operations: operations.clone() }),

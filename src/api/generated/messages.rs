@@ -147,6 +147,10 @@ pub struct BatchGetRequest {
     /// No result depends on it. Ignored for keys that the caller may not write, and by nodes up to 0.8.0. Default: false.
     #[prost(bool, tag = "6")]
     pub delay_writes: bool,
+    /// A random number that names the delay. No write ends a delay with a name; a request with the same keys and number, and without
+    /// delay_writes, does. Ignored by nodes up to 0.9.0. Default: 0, no name.
+    #[prost(uint64, tag = "7")]
+    pub delay_id: u64,
 }
 /// The result for one key of a BatchGetRequest.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7540,6 +7544,9 @@ pub struct HoldKeysRequest {
     /// Instead of holding the keys, does what BatchGetRequest.delay_writes says.
     #[prost(bool, tag = "4")]
     pub delay_writes: bool,
+    /// See BatchGetRequest.delay_id. With release, that delay ends.
+    #[prost(uint64, tag = "5")]
+    pub delay_id: u64,
 }
 /// The response to HoldKeysRequest.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -1,5 +1,6 @@
 //! Runs the function of a transaction until it commits: decides when, and how, the next run begins.
 
+use std::num::NonZeroU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -31,6 +32,8 @@ const STARVING_LEFT: Duration = Duration::from_secs(3);
 const PAUSE_STARVING: Duration = Duration::from_millis(1);
 /// After so many conflicts, a transaction asks the nodes to delay other writes of the keys that it has read.
 const CONFLICTS_BEFORE_DELAY: u32 = 2;
+/// After this time, the nodes have ended that delay by themselves.
+const DELAY_END_MAX: Duration = Duration::from_millis(250);
 
 impl Kv {
     /// Runs a function that reads and changes keys. Either all of its changes are applied, at one moment at which
@@ -74,6 +77,7 @@ impl Kv {
             let commit = match runs.ticket.begin_commit(contested.clone()) {
                 Ok(commit) => commit,
                 Err(subject) => {
+                    runs.end_delay(&kv).await;
                     runs.wait_for_turn(subject).await?;
                     continue;
                 }
@@ -83,11 +87,13 @@ impl Kv {
             let read_keys = run.read.keys().take(KEYS_MAX).cloned().collect();
             let outcome = run.end(returned, &kv, runs.until).await;
             drop(commit);
+            let took = began.elapsed();
+            runs.end_delay(&kv).await;
             match outcome {
                 Ok(RunOutcome::Committed(committed)) => return Ok(committed),
                 Ok(RunOutcome::Conflict(conflict)) => {
                     runs.read_keys = read_keys;
-                    runs.wait_after(conflict, &contested, began.elapsed(), has_scanned).await?;
+                    runs.wait_after(conflict, &contested, took, has_scanned).await?;
                 }
                 Err(error) => return Err(runs.cause_of(error, began)),
             }
@@ -120,6 +126,8 @@ struct Runs<'a> {
     conflicts: u32,
     /// What the last run has read. A conflict names only one key, but all may be hot.
     read_keys: Vec<Key>,
+    /// The delay of other writes for the present run.
+    delay_id: Option<NonZeroU64>,
     /// Why the transaction has not committed so far.
     obstacle: Option<Error>,
 }
@@ -128,7 +136,7 @@ impl Runs<'_> {
     fn new(kv: &Kv) -> Runs<'_> {
         let until = Instant::now() + kv.sender().deadline();
         let ticket = Ticket::new(Arc::clone(kv.lines()), kv.keyspace().cloned());
-        Runs { kv, until, ticket, conflicts: 0, read_keys: Vec::new(), obstacle: None }
+        Runs { kv, until, ticket, conflicts: 0, read_keys: Vec::new(), delay_id: None, obstacle: None }
     }
 
     fn time_left(&self) -> Duration {
@@ -136,16 +144,25 @@ impl Runs<'_> {
     }
 
     /// Returns the client for the next run. Writes without a read never conflict, so they could beat every run.
-    async fn prepare_run(&self) -> Kv {
+    async fn prepare_run(&mut self) -> Kv {
         if self.conflicts < CONFLICTS_BEFORE_DELAY || self.read_keys.is_empty() {
             return self.kv.clone();
         }
 
         // The delayed writes may be those of this client, and have all its permits.
         let kv = self.kv.with_own_permits();
+        let id = NonZeroU64::MIN.saturating_add((kv.sender().ids().jitter() * u64::MAX as f64) as u64);
+        self.delay_id = Some(id);
         // The run is correct without the delay.
-        let _ = kv.delay_writes(self.read_keys.clone(), Some(self.time_left())).await;
+        let _ = kv.set_delay(self.read_keys.clone(), id, true, Some(self.time_left())).await;
         kv
+    }
+
+    /// Lets the delayed writes continue. `kv` is the client of the run.
+    async fn end_delay(&mut self, kv: &Kv) {
+        if let Some(id) = self.delay_id.take() {
+            let _ = kv.set_delay(self.read_keys.clone(), id, false, Some(DELAY_END_MAX)).await;
+        }
     }
 
     /// Waits until the next run may begin. `took` is the duration of the one that has lost.

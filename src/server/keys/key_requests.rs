@@ -135,11 +135,16 @@ async fn serve_batch(host: &Host, get: BatchGet, context: Context<'_>) -> Result
         return Err(Error::invalid("keys", "must not be empty"));
     }
 
-    if get.delays_writes
+    let action = if get.delays_writes {
+        Some(HoldAction::DelayWrites(get.delay_id))
+    } else {
+        get.delay_id.map(HoldAction::EndDelay)
+    };
+    if let Some(action) = action
         && host.cluster.members.all_support(BOUND_FEATURE_LEVEL)
         && !is_injected("hot-key-not-delayed")
     {
-        delay_writes(host, &get.keys, context).boxed().await;
+        change_delay(host, &get.keys, action, context).boxed().await;
     }
 
     let batch = Mutex::new(BatchRead::new(get.clone()));
@@ -151,8 +156,8 @@ async fn serve_batch(host: &Host, get: BatchGet, context: Context<'_>) -> Result
     Ok(KeyResponse::BatchGet(found, answered))
 }
 
-/// Delays writes for a transaction. If that fails, the transaction may need another run.
-async fn delay_writes(host: &Host, keys: &[Key], context: Context<'_>) {
+/// Delays writes for a transaction, or ends that. After a failure, the transaction may need another run, or the delay ends by itself.
+async fn change_delay(host: &Host, keys: &[Key], action: HoldAction, context: Context<'_>) {
     // A caller who may only read must not slow down writers.
     let writable = keys.iter().filter(|key| context.subject.rights.has_key(KeyAccess::Write, key));
     let mut parts: BTreeMap<Option<ShardId>, Vec<Key>> = BTreeMap::new();
@@ -162,7 +167,7 @@ async fn delay_writes(host: &Host, keys: &[Key], context: Context<'_>) {
     let parts: Vec<Vec<Key>> = parts.into_values().collect();
 
     let read = RequestId::new(host.clock.wall_ms(), Randomness.bytes());
-    hold_all(host, (read, &parts), HoldAction::DelayWrites, context).await;
+    hold_all(host, (read, &parts), action, context).await;
 }
 
 /// Like [`serve_keys`], for a caller that needs the answer to one kind of request.
@@ -333,7 +338,7 @@ async fn answer_here(
                 Extent::Refused => replica.write(write, None, Some(until)).await?,
             };
             if let Some(claim) = &claim {
-                replica.end_delays(claim);
+                replica.end_unnamed_delays(claim);
             }
 
             if is_request_id_reused(replica, write, &answer, applied).await {
@@ -462,7 +467,7 @@ async fn hold_all(
     context: Context<'_>,
 ) {
     // Only a delay waits for the writes in progress.
-    let wait_max = if action == HoldAction::DelayWrites { HOLD_MAX } else { HOLD_MAX / 2 };
+    let wait_max = if matches!(action, HoldAction::DelayWrites(_)) { HOLD_MAX } else { HOLD_MAX / 2 };
     let until = Instant::now() + wait_max.min(context.left() / 2);
     let context = Context::of_node(&host.cluster.access, until);
     let holds = parts.iter().map(|keys| HoldKeys { read, keys: keys.clone(), action });

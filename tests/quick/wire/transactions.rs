@@ -29,7 +29,7 @@ pub(super) fn requests() -> Vec<Request> {
         InternalRequest::HoldKeys(HoldKeys {
             read: RequestId([3; 16]),
             keys: vec!["k".into()],
-            action: HoldAction::DelayWrites,
+            action: HoldAction::DelayWrites(7.try_into().ok()),
         }),
         InternalRequest::Clock,
     ];

@@ -8,12 +8,14 @@ use quorate::client::kv::{ReadOptions, ScanOptions, WriteOptions};
 use quorate::client::transaction::{FunctionError, TransactionError};
 use quorate::client::{Bounds, Kv, Transaction};
 use quorate::types::report::BOUND_FEATURE_LEVEL;
+use quorate::types::request::Operation;
 use quorate::types::{Key, KeyRange, Ttl, number};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::contention::{slow_down, three_shards};
+use crate::contention::{leader_of, slow_down, three_shards};
 use crate::levels::simulated;
+use crate::simulation::cluster::Cluster;
 use crate::time_limits::clients;
 
 const STOCK: &str = "z/stock";
@@ -103,6 +105,71 @@ fn readers_of_the_hot_key_complete_during_a_rush() {
             assert!(buyers.try_join_next().is_none(), "a buyer has failed");
         });
     }
+}
+
+/// Three keys that each buyer adds to, in any shards and any order.
+const HOT_KEYS: [[&str; 3]; 4] =
+    [["a/1", "a/2", "z/3"], ["a/1", "m/2", "z/3"], ["z/1", "a/2", "a/3"], ["m/1", "z/2", "a/3"]];
+
+/// Returns the buyers, and a client for transactions.
+async fn begin_rush(cluster: &Cluster, keys: [&'static str; 3]) -> (JoinSet<()>, Kv) {
+    let clock = three_shards(cluster).await;
+    let ((buying, _), (reading, _)) = (clients(cluster, &clock), clients(cluster, &clock));
+    slow_down(cluster, 2);
+    let buy = |kv: Kv| async move {
+        loop {
+            let additions = keys.map(|key| Operation::Add { key: key.into(), amount: 1 });
+            kv.write(Vec::new(), additions.into(), WriteOptions::default()).await.unwrap();
+        }
+    };
+    ((0..8).map(|_| buy(buying.clone())).collect(), reading)
+}
+
+#[test]
+fn a_transaction_that_reads_hot_keys_has_its_true_result_in_few_runs_wherever_they_are() {
+    for keys in HOT_KEYS {
+        simulated(async |cluster| {
+            let (mut buyers, kv) = begin_rush(cluster, keys).await;
+            for (read, changed, amount) in [
+                (&keys[2..], "b/report", 1),
+                (&keys[1..], "n/report", 1),
+                (&keys[..], "b/empty", -1),
+                (&keys[..1], "y/empty", -1),
+            ] {
+                wait_for_additions(&kv, keys[2]).await;
+                let runs = AtomicU32::new(0);
+                let ended = kv.transact(async |txn| {
+                    runs.fetch_add(1, Ordering::Relaxed);
+                    txn.get_many(read.to_vec()).await?;
+                    txn.add_within(changed, amount, Bounds::at_least(0))
+                });
+                let refused = ended.await.err().map(|error| error.out_of_bounds().cloned());
+                assert_eq!(refused, (amount < 0).then(|| Some(changed.into())), "{keys:?}, {read:?}");
+                assert!(runs.load(Ordering::Relaxed) <= 4, "{runs:?} runs: {keys:?}, {read:?}");
+            }
+            assert!(buyers.try_join_next().is_none(), "a buyer has failed");
+        });
+    }
+}
+
+#[test]
+fn a_transaction_that_only_reads_delays_writes_no_longer_than_it_runs() {
+    let keys = HOT_KEYS[0];
+    simulated(async |cluster| {
+        let (_buyers, kv) = begin_rush(cluster, keys).await;
+        wait_for_additions(&kv, keys[0]).await;
+        let runs = AtomicU32::new(0);
+        let read = kv.transact(async |txn| {
+            runs.fetch_add(1, Ordering::Relaxed);
+            txn.get(keys[0]).await?;
+            sleep(Duration::from_millis(40)).await;
+            Ok(txn.get(keys[1]).await?)
+        });
+        read.await.unwrap();
+
+        assert!(runs.into_inner() > 2, "no run has delayed writes");
+        assert!(!leader_of(cluster, keys[0]).1.has_delays());
+    });
 }
 
 #[test]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from uuid import UUID
 
@@ -92,6 +93,12 @@ class BaseLock(Generic[D]):
 
 def lease_of(holding: BaseLock[Any] | None) -> Lease | None:
     return None if holding is None else holding._taken()
+
+
+def undoing_on_error(args: tuple[Any, ...]) -> AbstractContextManager[None]:
+    """For the call of a transactional function. If that joins a transaction, an exception undoes its part."""
+    target = next((it for it in args[:2] if isinstance(it, BaseClient | BaseTransaction)), None)
+    return target._run.joined() if isinstance(target, BaseTransaction) else nullcontext()
 
 
 def call_transactional(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

@@ -25,7 +25,14 @@ from quorate._rules.pages import count_keys, read_page
 from quorate._rules.scans import Scan
 from quorate._rules.settings import Settings, settings_of
 from quorate._rules.watches import Position, Watcher, watched_range
-from quorate._shared import BaseClient, BaseLock, BaseTransaction, call_transactional, lease_of
+from quorate._shared import (
+    BaseClient,
+    BaseLock,
+    BaseTransaction,
+    call_transactional,
+    lease_of,
+    undoing_on_error,
+)
 from quorate._transport import Transport, sender_of
 from quorate.errors import (
     ConditionFailed,
@@ -380,8 +387,9 @@ def transactional(function: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(function)
     async def call(*args: Any, **kwargs: Any) -> Any:
-        returned = call_transactional(function, args, kwargs)
-        return await returned if inspect.isawaitable(returned) else returned
+        with undoing_on_error(args):
+            returned = call_transactional(function, args, kwargs)
+            return await returned if inspect.isawaitable(returned) else returned
 
     return call
 

@@ -20,7 +20,14 @@ from quorate._rules.pages import count_keys, read_page
 from quorate._rules.scans import Scan
 from quorate._rules.settings import Settings, settings_of
 from quorate._rules.watches import Position, Watcher, watched_range
-from quorate._shared import BaseClient, BaseLock, BaseTransaction, call_transactional, lease_of
+from quorate._shared import (
+    BaseClient,
+    BaseLock,
+    BaseTransaction,
+    call_transactional,
+    lease_of,
+    undoing_on_error,
+)
 from quorate._transport import Transport, sender_of
 from quorate.types import (
     Conditions,
@@ -326,7 +333,8 @@ def transactional(function: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
-        return call_transactional(function, args, kwargs)
+        with undoing_on_error(args):
+            return call_transactional(function, args, kwargs)
 
     return call
 

@@ -5,6 +5,7 @@ import sys
 
 import pytest
 
+import quorate
 from quorate import aio
 
 from .cluster import PATIENCE, wait_until
@@ -98,3 +99,34 @@ def test_concurrent_transactional_functions_count_each_once(run, name):
         return await asyncio.gather(*(increment(db) for _ in range(9)), db.transact(increment))
 
     assert sorted(run(count)) == list(range(1, 11))
+
+
+@aio.transactional
+async def add_and_fail(txn, key):
+    txn.add(key, -1, at_least=0)
+    await asyncio.sleep(0)
+    raise ValueError(key)
+
+
+def test_exception_of_a_joined_function_undoes_its_changes_and_bounds(run, name):
+    async def outer(txn):
+        txn.put(f"{name}/before", "1")
+        with pytest.raises(ValueError, match=name):
+            await add_and_fail(txn, f"{name}/stock")
+
+    async def keys(db):
+        await db.transact(outer)
+        return [entry.key async for entry in db.scan(prefix=name)]
+
+    assert run(keys) == [f"{name}/before".encode()]
+
+
+def test_joined_function_that_fails_beside_another_task_makes_the_commit_invalid(run, name):
+    async def put(txn):
+        txn.put(f"{name}/other", "1")
+
+    async def outer(txn):
+        await asyncio.gather(add_and_fail(txn, name), put(txn), return_exceptions=True)
+
+    with pytest.raises(quorate.Invalid, match="cannot be undone"):
+        run(lambda db: db.transact(outer))

@@ -150,6 +150,7 @@ class Script:
         self.links, self.warnings, self.kept = [], [], []
         self.delays, self.delay_answer = [], kv_pb2.BatchGetResponse()
         """The requests with `delay_writes`, which are not among `calls`, and the answer to each."""
+        self.ended_delays = []
         self.random = random.Random(1)
         environment = Environment(
             lambda: self.time, self.wall_ms, self.random.randbytes, lambda: 1, self.warnings.append
@@ -196,6 +197,9 @@ class Script:
                 return self.links[-1]
             case Call(request=kv_pb2.BatchGetRequest(delay_writes=True)):
                 self.delays.append(effect.request)
+                return self.delay_answer
+            case Call(request=kv_pb2.BatchGetRequest(delay_id=delay_id)) if delay_id:
+                self.ended_delays.append(delay_id)
                 return self.delay_answer
             case Call(timeout=timeout):
                 self.calls.append(effect)

@@ -190,6 +190,7 @@ def test_runs_after_the_second_conflict_delay_writes_of_all_keys_that_were_read(
     script.delay_answer = refusal("permission_denied")
     run(script, lambda txn, read: (read(*keys), txn.put("z", "v", None)))
     assert [list(delay.keys) for delay in script.delays] == [keys] * 17
+    assert script.ended_delays == [delay.delay_id for delay in script.delays]
 
 
 def test_scans_without_a_key_delay_no_writes():

@@ -231,7 +231,7 @@ proptest! {
     ) {
         let get = Get { key: keys[0].clone(), read };
         prop_assert_eq!(kv::decode_get(sent(&kv::encode_get(get.clone(), cluster))), Ok((get, cluster)));
-        let batch = BatchGet { delays_writes: keys.len() % 2 == 0, keys, read };
+        let batch = BatchGet { delays_writes: keys.len() % 2 == 0, delay_id: (keys.len() as u64 % 3).try_into().ok(), keys, read };
         let came = kv::decode_batch_get(sent(&kv::encode_batch_get(batch.clone(), cluster)));
         prop_assert_eq!(came, Ok((batch, cluster)));
         let whole = kv::WholeScan {

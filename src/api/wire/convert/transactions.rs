@@ -1,6 +1,8 @@
 //! Converts the messages for writes to several shards in `transport.proto`. Steps and outcomes are encoded as in log
 //! entries and their results. Pure.
 
+use std::num::NonZeroU64;
+
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -56,19 +58,26 @@ pub fn state_of(response: v1::AttemptStateResponse) -> AttemptState {
 }
 
 pub fn hold_out(HoldKeys { read, keys, action }: HoldKeys) -> v1::HoldKeysRequest {
+    let delay_id = match action {
+        HoldAction::Hold | HoldAction::Release => None,
+        HoldAction::DelayWrites(id) => id,
+        HoldAction::EndDelay(id) => Some(id),
+    };
     v1::HoldKeysRequest {
         read: Bytes::copy_from_slice(&read.0),
         keys,
-        release: action == HoldAction::Release,
-        delay_writes: action == HoldAction::DelayWrites,
+        release: matches!(action, HoldAction::Release | HoldAction::EndDelay(_)),
+        delay_writes: matches!(action, HoldAction::DelayWrites(_)),
+        delay_id: delay_id.map_or(0, NonZeroU64::get),
     }
 }
 
 pub fn hold_of(request: v1::HoldKeysRequest) -> Result<HoldKeys> {
     let read = request.read[..].try_into().map_err(|_| Error::invalid("read", "must have 16 bytes"))?;
+    let delay_id = NonZeroU64::new(request.delay_id);
     let action = match (request.release, request.delay_writes) {
-        (true, _) => HoldAction::Release,
-        (false, true) => HoldAction::DelayWrites,
+        (true, _) => delay_id.map_or(HoldAction::Release, HoldAction::EndDelay),
+        (false, true) => HoldAction::DelayWrites(delay_id),
         (false, false) => HoldAction::Hold,
     };
     Ok(HoldKeys { read: RequestId(read), keys: request.keys, action })

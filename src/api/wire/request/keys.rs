@@ -1,6 +1,7 @@
 //! Requests that read and write keys, and their responses. Pure.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::slice;
 use std::time::Duration;
 
@@ -34,12 +35,14 @@ pub struct BatchGet {
     pub read: ReadKind,
     /// Delays the writes that change the keys without a read, so that a transaction can commit.
     pub delays_writes: bool,
+    /// Names that delay. Without `delays_writes`, the request ends it.
+    pub delay_id: Option<NonZeroU64>,
 }
 
 impl BatchGet {
     /// A read that delays no write.
     pub fn new(keys: Vec<Key>, read: ReadKind) -> BatchGet {
-        BatchGet { keys, read, delays_writes: false }
+        BatchGet { keys, read, delays_writes: false, delay_id: None }
     }
 }
 

@@ -1,5 +1,7 @@
 //! Requests between nodes for writes and reads of several shards. Pure.
 
+use std::num::NonZeroU64;
+
 use quorate_base::types::transaction::{Attempt, Step};
 use quorate_base::types::{Key, RequestId};
 
@@ -37,5 +39,7 @@ pub enum HoldAction {
     /// The read has ended, and writes continue at once.
     Release,
     /// See [`BatchGet::delays_writes`](crate::wire::request::BatchGet::delays_writes).
-    DelayWrites,
+    DelayWrites(Option<NonZeroU64>),
+    /// Ends the delay with this id, and no other.
+    EndDelay(NonZeroU64),
 }

@@ -85,6 +85,7 @@ impl Replica {
             Step::Commit(_) | Step::Finish(_) | Step::Forget(_) => return self.step(step).await,
         };
         if self.has_delays() {
+            self.refuse_once_if_delayed(&claim)?;
             self.wait_for_delays(&claim, until).await;
         }
 
@@ -103,7 +104,7 @@ impl Replica {
                     StepOutcome::Blocked if Instant::now() < wait_end => continue,
                     StepOutcome::Blocked => break,
                     outcome => {
-                        self.end_delays(&claim);
+                        self.end_unnamed_delays(&claim);
                         return Ok(outcome);
                     }
                 },

@@ -35,7 +35,7 @@ mod catch_up;
 mod freshness;
 pub mod replica;
 pub mod decided;
-mod write_delays;
+pub mod write_delays;
 pub mod key_waits;
 pub mod watch;
 mod fresh_reads;

@@ -95,7 +95,8 @@ pub(crate) async fn hold(host: &Host, hold: HoldKeys, context: Context<'_>) -> R
         match hold.action {
             HoldAction::Hold => replica.hold(read, keys, false),
             HoldAction::Release => replica.hold(read, keys, true),
-            HoldAction::DelayWrites => replica.delay_writes(read, keys).await,
+            HoldAction::DelayWrites(id) => replica.delay_writes(read, keys, id).await,
+            HoldAction::EndDelay(id) => replica.end_delay(&keys, id),
         }
         Ok(())
     };

@@ -35,6 +35,7 @@ use quorate_base::types::{Key, KeyRange, NodeId, Timestamp};
 use quorate_cluster::node::replicas::proposer::is_large;
 use quorate_cluster::node::replicas::replica::Replica;
 use quorate_cluster::node::replicas::reservations::{Claim, Reserved};
+use quorate_cluster::node::replicas::write_delays::is_delay;
 use quorate_storage::shard::transaction::{Divided, range_of};
 
 use crate::host::Host;
@@ -116,6 +117,8 @@ impl From<(Error, Key)> for AttemptOutcome {
     /// For an error before the commit, with a key of its shard.
     fn from((error, key): (Error, Key)) -> AttemptOutcome {
         match error {
+            // The next attempt waits at that shard, and has nothing in others that the transaction may need.
+            error if is_delay(&error) => AttemptOutcome::Failed(error, key),
             Error::Invalid { .. } | Error::Overloaded { .. } => AttemptOutcome::Refused(error),
             // Whatever has become of the step, this attempt never commits.
             Error::Unknown { reason, .. } => {

@@ -41,7 +41,10 @@ def read_mode(
     after: int | None = None,
     at: int | None = None,
     follower: bool = False,
+    **unknown: object,
 ) -> ReadMode:
+    if unknown:
+        raise TypeError(f"unexpected keyword argument {next(iter(unknown))!r}")
     modes = [ReadMode(is_follower=True)] if follower else []
     if max_staleness is not None:
         staleness_ms = arguments.milliseconds("max_staleness", max_staleness)
@@ -168,9 +171,14 @@ class Keys:
         entries = [_entry(key, item) for key, item in zip(request.keys, response.items, strict=True)]
         return entries, max((answered.as_of for answered in response.answered), default=0)
 
-    def delay_writes(self, keys: Iterable[bytes]) -> Steps[None]:
-        """Asks the nodes to delay the writes that change these keys without a read. This is only a hint."""
-        request = kv_pb2.BatchGetRequest(keys=keys, keyspace=self.keyspace, delay_writes=True)
+    def set_delay(self, keys: Iterable[bytes], delay_id: int, *, is_on: bool) -> Steps[None]:
+        """Asks the nodes to delay the writes that change these keys without a read, or to end that.
+
+        This is only a hint.
+        """
+        request = kv_pb2.BatchGetRequest(
+            keys=keys, keyspace=self.keyspace, delay_writes=is_on, delay_id=delay_id
+        )
         with suppress(QuorateError):
             yield from self.sender.read(BATCH_GET, request, self.deadline(), lane=self.lane)
 

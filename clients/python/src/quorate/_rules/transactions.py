@@ -9,6 +9,7 @@ import math
 import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -53,6 +54,8 @@ REQUEST_TIME_MIN = 1.0
 CONFLICTS_BEFORE_DELAY = 2
 # The most keys of one request.
 DELAYED_KEYS_MAX = 1_000
+# After this time, the nodes have ended the delay by themselves.
+DELAY_END_MAX = 0.25
 
 
 @dataclass(frozen=True)
@@ -86,6 +89,21 @@ class _Commit:
     read: ReadSet
 
 
+@dataclass(eq=False)
+class _Savepoint:
+    """The changes of a run before a function has joined it."""
+
+    changes: dict[bytes, _Replace | _Add]
+    bounds: dict[bytes, Bounds]
+    has_own_change: bool = False
+    has_other_change: bool = False
+    """Another task or thread has changed the transaction since."""
+
+
+# Those of the joined functions in which the present task runs.
+_SAVEPOINTS: ContextVar[tuple[_Savepoint, ...]] = ContextVar("quorate_savepoints", default=())
+
+
 class Run:
     """What the function has done in one run."""
 
@@ -97,6 +115,9 @@ class Run:
         self._changes: dict[bytes, _Replace | _Add] = {}
         self._bounds: dict[bytes, Bounds] = {}
         """Those of the stored numbers. They stay if the function later replaces the key."""
+        self._savepoints: list[_Savepoint] = []
+        self._has_partial_function = False
+        """A joined function has failed, and its changes could not be undone."""
         self._has_failed_read = False
         self._has_ended = False
 
@@ -146,10 +167,12 @@ class Run:
         self._check_running()
         ttl_s = None if ttl is None else arguments.ttl_s(ttl)
         self._changes[arguments.key(key)] = _Replace(arguments.value(value), ttl_s)
+        self._note_change()
 
     def delete(self, key: Data) -> None:
         self._check_running()
         self._changes[arguments.key(key)] = _Replace(None)
+        self._note_change()
 
     def add(self, key: Data, amount: int, bounds: Bounds | None = None) -> None:
         self._check_running()
@@ -167,6 +190,36 @@ class Run:
                 ):
                     raise OutOfBounds(key, 0, 0)
                 self._changes[key] = _Replace(_sum(key, value, amount), ttl_s)
+        self._note_change()
+
+    @contextmanager
+    def joined(self) -> Iterator[None]:
+        """Undoes the changes of a block that raises an exception. Its reads stay."""
+        savepoint, outer = _Savepoint(dict(self._changes), dict(self._bounds)), _SAVEPOINTS.get()
+        self._savepoints.append(savepoint)
+        _SAVEPOINTS.set((*outer, savepoint))
+        try:
+            yield
+        except BaseException:
+            self._return_to(savepoint)
+            raise
+        finally:
+            self._savepoints.remove(savepoint)
+            _SAVEPOINTS.set(outer)
+
+    def _return_to(self, savepoint: _Savepoint) -> None:
+        if savepoint.has_other_change:
+            self._has_partial_function |= savepoint.has_own_change
+        elif savepoint.has_own_change:
+            self._changes, self._bounds = savepoint.changes, savepoint.bounds
+            self._note_change()
+
+    def _note_change(self) -> None:
+        for savepoint in self._savepoints:
+            if savepoint in _SAVEPOINTS.get():
+                savepoint.has_own_change = True
+            else:
+                savepoint.has_other_change = True
 
     def execute(self, function: Callable[["Run"], Steps[Any]]) -> Steps[_Commit | _Outdated]:
         """Calls the function. A commit without operations needs no write."""
@@ -174,6 +227,9 @@ class Run:
             self._lease.check()
         try:
             returned = yield from function(self)
+            if self._has_partial_function:
+                reason = "a function that joined it has failed while another task changed it too"
+                raise arguments.invalid("transaction", f"{reason}, so its changes cannot be undone")
         except Exception as error:
             # An outdated value may have caused the exception.
             is_final = self._has_failed_read or isinstance(error, UnknownOutcome)
@@ -320,9 +376,11 @@ class _Runs:
         deadline, losses = self._keys.deadline(), _Losses()
         try:
             while True:
-                keys = yield from self._maybe_delay_writes(losses, deadline)
-                run, began = Run(keys, deadline, self._lease), self._now()
-                match (yield from self._run_once(run, keys, deadline)):
+                delayed = losses.keys_to_delay()
+                keys = replace(self._keys, lane=Lane.DELAYING) if delayed else self._keys
+                run = Run(keys, deadline, self._lease)
+                outcome, took = yield from self._run_with_delay(run, keys, deadline, delayed)
+                match outcome:
                     case _Commit() as commit:
                         self._applied = commit
                         return commit.returned
@@ -330,7 +388,7 @@ class _Runs:
                         yield from self._wait_in_line(str(subject), deadline)
                     case _Outdated() as outdated:
                         losses.note(run)
-                        yield from self._give_way(outdated, losses.count, self._now() - began, run, deadline)
+                        yield from self._give_way(outdated, losses.count, took, run, deadline)
         finally:
             self._lines.leave(self._ticket)
 
@@ -346,13 +404,29 @@ class _Runs:
         finally:
             self._lines.end_commit(self._ticket)
 
-    def _maybe_delay_writes(self, losses: _Losses, deadline: float) -> Steps[Keys]:
-        """Returns the keys for the requests of the next run."""
-        if not (lost := losses.keys_to_delay()):
-            return self._keys
-        keys = replace(self._keys, lane=Lane.DELAYING)
-        yield from _in_time(keys, deadline).delay_writes(lost)
-        return keys
+    def _run_with_delay(
+        self, run: Run, keys: Keys, deadline: float, delayed: list[bytes]
+    ) -> Steps[tuple[_Commit | _Outdated | Subject, float]]:
+        """Delays the writes of these keys during a run. Also returns the time of the run."""
+        delay_id = 0
+        if delayed:
+            delay_id = 1 + int(keys.sender.environment.jitter() * 2**53)
+            yield from _in_time(keys, deadline).set_delay(delayed, delay_id, is_on=True)
+
+        def end_delay() -> Steps[None]:
+            if delayed:
+                soon = keys.until(self._now(), least=DELAY_END_MAX)
+                yield from soon.set_delay(delayed, delay_id, is_on=False)
+
+        began = self._now()
+        try:
+            outcome = yield from self._run_once(run, keys, deadline)
+        except Exception:
+            yield from end_delay()
+            raise
+        took = self._now() - began
+        yield from end_delay()
+        return outcome, took
 
     def _give_way(
         self, outdated: _Outdated, runs: int, took: float, run: Run, deadline: float

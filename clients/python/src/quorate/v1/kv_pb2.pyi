@@ -105,20 +105,22 @@ class GetResponse(_message.Message):
     def __init__(self, found: _Optional[_Union[Versioned, _Mapping]] = ..., answered: _Optional[_Union[Answered, _Mapping]] = ...) -> None: ...
 
 class BatchGetRequest(_message.Message):
-    __slots__ = ("keys", "read", "cluster_id", "keyspace", "freshness", "delay_writes")
+    __slots__ = ("keys", "read", "cluster_id", "keyspace", "freshness", "delay_writes", "delay_id")
     KEYS_FIELD_NUMBER: _ClassVar[int]
     READ_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     FRESHNESS_FIELD_NUMBER: _ClassVar[int]
     DELAY_WRITES_FIELD_NUMBER: _ClassVar[int]
+    DELAY_ID_FIELD_NUMBER: _ClassVar[int]
     keys: _containers.RepeatedScalarFieldContainer[bytes]
     read: ReadKind
     cluster_id: bytes
     keyspace: str
     freshness: Freshness
     delay_writes: bool
-    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., read: _Optional[_Union[ReadKind, str]] = ..., cluster_id: _Optional[bytes] = ..., keyspace: _Optional[str] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., delay_writes: bool = ...) -> None: ...
+    delay_id: int
+    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., read: _Optional[_Union[ReadKind, str]] = ..., cluster_id: _Optional[bytes] = ..., keyspace: _Optional[str] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., delay_writes: bool = ..., delay_id: _Optional[int] = ...) -> None: ...
 
 class BatchGetItem(_message.Message):
     __slots__ = ("found",)

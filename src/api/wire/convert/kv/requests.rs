@@ -1,6 +1,7 @@
 //! Converts the requests of `kv.proto`. Pure.
 
 use std::collections::HashSet;
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -55,7 +56,8 @@ pub fn decode_batch_get(request: v1::BatchGetRequest) -> Result<ForCluster<Batch
     let keys = request.keys.into_iter().map(|key| size.key("keys", key));
     let keys = keys.collect::<Result<Vec<_>>>()?;
     let read = decode_read_kind(request.read, request.freshness)?;
-    Ok((BatchGet { keys, read, delays_writes: request.delay_writes }, cluster))
+    let delay_id = NonZeroU64::new(request.delay_id);
+    Ok((BatchGet { keys, read, delays_writes: request.delay_writes, delay_id }, cluster))
 }
 
 pub fn decode_put(request: v1::PutRequest, id: RequestId) -> Result<ForCluster<Write>> {
@@ -296,6 +298,7 @@ pub fn encode_batch_get(batch: BatchGet, cluster: Option<ClusterId>) -> v1::Batc
     v1::BatchGetRequest {
         keys: batch.keys,
         delay_writes: batch.delays_writes,
+        delay_id: batch.delay_id.map_or(0, NonZeroU64::get),
         read: encode_read_kind(batch.read),
         freshness: encode_freshness(batch.read),
         cluster_id: cluster_bytes(cluster),
