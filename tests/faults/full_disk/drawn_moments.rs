@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate::env::rng::Randomness;
 use quorate::testkit::mix;
+use quorate::types::request::Mutation;
 use tokio::time::sleep;
 
-use super::{SMALL_DISK, SmallDisks, get, put, wait_put};
+use super::{SMALL_DISK, SmallDisks, get, put, wait_put, write};
 use crate::support;
 use crate::support::workload::Workload;
 
@@ -31,11 +33,12 @@ async fn fill_again_and_again(engine: &str) {
     let nodes = small_disks.rig.nodes.clone();
     put(&nodes, "kept").await.unwrap();
     // The merged runs are then larger than the reserved file.
-    support::run(
-        &small_disks.rig.endpoints(),
-        "bench put --prefix data/ --keys 12000 --value-size 4000 --duration 4s",
-    )
-    .await;
+    let value: Bytes = (0..62_500).flat_map(|_| Randomness.bytes::<8>()).collect();
+    for number in 0..100 {
+        write(&nodes, Mutation::Put { key: format!("data/{number}").into(), value: value.clone() })
+            .await
+            .unwrap();
+    }
     let writers = Workload::start(&nodes, &mix::Options { value_bytes: 300, ..support::clients("busy/", 7) });
 
     for round in 0..support::rounds(30_u64, 8) {
