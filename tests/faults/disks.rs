@@ -51,15 +51,6 @@ impl Disks {
         assert_eq!(full.kind(), io::ErrorKind::StorageFull, "{full}");
     }
 
-    /// Like [`Disks::fill`], but most of the space goes within one call of the kernel.
-    pub(crate) fn fill_at_once(&self, disk: usize) {
-        let free_bytes = DiskFiles.free_bytes(self.path(disk)).unwrap();
-        // It fails if the node has taken some space meanwhile.
-        let length = free_bytes.saturating_sub(4 << 20).to_string();
-        let _ = run(Command::new("fallocate").args(["--length", &length]).arg(self.ballast(disk)));
-        self.fill(disk);
-    }
-
     pub(crate) fn resize(&self, disk: usize, mib: u64) {
         run(Command::new("mount").args(["-o", &format!("remount,size={mib}m")]).arg(self.path(disk)))
             .unwrap();

@@ -1,12 +1,14 @@
 //! Another program takes the disk of a busy node at drawn moments, whatever its engine is doing then.
 
+use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::env::rng::Randomness;
 use quorate::testkit::mix;
 use quorate::types::request::Mutation;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{SMALL_DISK, SmallDisks, get, put, wait_put, write};
 use crate::support;
@@ -14,6 +16,7 @@ use crate::support::workload::Workload;
 
 /// With frequent checkpoints, fjall merges its runs several times a second.
 const BUSY_ENGINE: &[&str] = &["--checkpoint-interval=20ms"];
+const MERGE_WAIT_MAX: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_sled_lives_through_a_full_disk_at_any_moment() {
@@ -41,9 +44,17 @@ async fn fill_again_and_again(engine: &str) {
     }
     let writers = Workload::start(&nodes, &mix::Options { value_bytes: 300, ..support::clients("busy/", 7) });
 
+    let tables = small_disks.rig.processes.data(0).join("engine/db/tables");
     for round in 0..support::rounds(30_u64, 8) {
         sleep(Duration::from_millis(Randomness.below(500))).await;
-        small_disks.disks.fill_at_once(0);
+        if round % 2 == 1 {
+            // A merge takes little of the time.
+            let _ = timeout(MERGE_WAIT_MAX, merge_begun(&tables)).await;
+        }
+        // The pause makes the disk fill between two writes of the node.
+        small_disks.rig.processes.pause(0).unwrap();
+        small_disks.disks.fill(0);
+        small_disks.rig.processes.resume(0).unwrap();
 
         for _ in 0..5 {
             sleep(Duration::from_millis(100)).await;
@@ -55,4 +66,19 @@ async fn fill_again_and_again(engine: &str) {
         wait_put(&nodes, "after space was freed").await;
     }
     support::stop_and_verify(writers, &nodes).await;
+}
+
+/// Returns when fjall writes a new table that is larger than those of its flushes. sled has none.
+async fn merge_begun(tables: &Path) {
+    let large = || -> BTreeSet<_> {
+        let files = std::fs::read_dir(tables).into_iter().flatten().flatten();
+        files
+            .filter(|file| file.metadata().is_ok_and(|it| it.len() > 2 << 20))
+            .map(|file| file.path())
+            .collect()
+    };
+    let before = large();
+    while tables.is_dir() && large().is_subset(&before) {
+        sleep(Duration::from_millis(1)).await;
+    }
 }
