@@ -260,7 +260,8 @@ mod tests {
     #[test]
     fn a_limit_near_the_memory_of_the_machine_counts_only_if_it_is_the_own_one() {
         let with = |own: u64| {
-            let (own, all) = (own.to_string(), format!("hierarchical_memory_limit {}\n", 1_000_u64 << 30));
+            let own = own.to_string();
+            let all = format!("hierarchical_memory_limit {}\n", 1_000_u64 << 30);
             let mounts = ("/proc/self/mountinfo", "4 0 0:4 /kubepods/c /g ro - cgroup cgroup rw,memory\n");
             let group = ("/proc/self/cgroup", "4:memory:/kubepods/c\n");
             limits(&[mounts, group, ("/g/memory.limit_in_bytes", &own), ("/g/memory.stat", &all)]).0

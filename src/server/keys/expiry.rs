@@ -34,8 +34,7 @@ const TICK: Duration = Duration::from_millis(500);
 const COUNTED_MAX: Duration = Duration::from_secs(1);
 /// Time counts if a majority has answered within this time.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
-/// Keys of a shard that are deleted at once. With far fewer, an import would outrun the deletions; with more, other writes
-/// would wait long behind them.
+/// Keys of a shard that are deleted at once. With more, other writes would wait long behind them.
 const ROUND_KEYS_MAX: usize = 8_000;
 /// The keys of one write. It has each of them twice.
 const WRITE_KEYS_MAX: usize = 500;
@@ -219,7 +218,7 @@ async fn delete_due(host: &Host, replica: &Replica, expiries: &mut Expiries) -> 
     // The engine is faster with neighbors.
     due.sort_unstable();
 
-    // A read of each key costs a quarter of its deletion. But few keys are often released locks, which need no write.
+    // A read of each key costs a quarter of its deletion. But a small round often has only released locks, and then needs no write.
     let must_read = due.len() < WRITE_KEYS_MAX;
     let writes = into_writes(&replica.reader().row(), due);
     let gone = join_all(writes.into_iter().map(|keys| delete_all(host, replica, keys, must_read))).await;
@@ -264,7 +263,8 @@ async fn delete_all(host: &Host, replica: &Replica, mut keys: Vec<DueKey>, mut m
 
 /// Removes the keys that no longer have their version, and returns them.
 async fn take_replaced(replica: &Replica, keys: &mut Vec<DueKey>) -> Result<Vec<Key>> {
-    let (reader, asked) = (replica.reader().clone(), keys.clone());
+    let reader = replica.reader().clone();
+    let asked = keys.clone();
     let read = move || {
         asked.iter().map(|(key, version)| reader.is_current(key, *version)).collect::<Result<Vec<bool>, _>>()
     };

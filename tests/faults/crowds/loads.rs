@@ -208,7 +208,7 @@ fn json_watches(cluster: &Cluster) -> Load {
     })
 }
 
-/// The readers that stop for good. A connection with HTTP/1.1 has buffers of its own.
+/// The loads whose clients never read their answers: one with gRPC, and one with HTTP/1.1, which buffers answers differently.
 pub(super) fn stopping(cluster: &Cluster) -> [Load; 2] {
     let [.., http_watches] = through_http(cluster);
     [batch_gets(cluster), http_watches]

@@ -250,7 +250,8 @@ async fn open(
         return Ok((Box::new(file), None));
     }
     let within = record_mapper.within().cloned();
-    let (path, reading) = (args.file.clone(), reading(args, within.as_ref()));
+    let path = args.file.clone();
+    let reading = reading(args, within.as_ref());
     let check = move || lines::check_file(Path::new(&path), reading, within.as_ref());
     let found = tokio::task::spawn_blocking(check).await;
     let found = found.map_err(|error| Failure::error(error.to_string()))?;
