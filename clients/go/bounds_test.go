@@ -99,6 +99,39 @@ func TestTransactionKeepsTheTightestBoundsOfAllItsAdditions(t *testing.T) {
 	})
 }
 
+func TestFirstChangeOfAKeyDecidesTheTTLOfItsAdditions(t *testing.T) {
+	answers := []any{&batchGetResponse{Items: []batchGetItem{{}, {&versioned{Value: []byte("1"), Version: 4}}}}, added(3, 3, 2, 2)}
+	scripted(t, answers, func(t *testing.T, db *Client, s *script) {
+		is(t, db.Transact(t.Context(), func(tx *Tx) error {
+			tx.Put("a", []byte("1"))
+			tx.Put("b", []byte("1"), TTL(5*time.Second))
+			tx.Delete("c")
+			tx.Add("z", 1, TTL(time.Minute), AtMost(9))
+			tx.Add("d", 1)
+			for _, key := range []string{"a", "b", "c", "d", "new", "old", "z"} {
+				tx.Add(key, 2, TTL(30*time.Second))
+			}
+
+			found, err := tx.GetMany([]string{"new", "old"})
+			is(t, err, nil)
+			equal(t, []time.Duration{found["new"].TTL, found["old"].TTL}, []time.Duration{30 * time.Second, 0})
+			return nil
+		}), nil)
+
+		write := sent[writeRequest](s, 1)
+		equal(t, shown(write.Conditions), "new@0 old@4 z<=8")
+		equal(t, write.Operations, []operation{
+			addMessage("z", 3, 60),
+			putMessage("a", []byte("3"), 0),
+			putMessage("b", []byte("3"), 5),
+			putMessage("c", []byte("2"), 30),
+			addMessage("d", 3, 0),
+			addMessage("new", 2, 30),
+			addMessage("old", 2, 30),
+		})
+	})
+}
+
 func TestTransactionChecksABoundItselfAfterItsPutOrDelete(t *testing.T) {
 	scripted(t, []any{done}, func(t *testing.T, db *Client, s *script) {
 		for value, expected := range map[string]error{"1": nil, "0": ErrOutOfBounds, "text": ErrOutOfBounds} {

@@ -54,7 +54,7 @@ type change struct {
 func (c change) op(key string) Op {
 	switch c.kind {
 	case changeAdd:
-		return OpAdd(key, c.amount)
+		return Op{message: addMessage(key, c.amount, c.ttlS)}
 	case changePut:
 		return Op{message: putMessage(key, c.value, c.ttlS)}
 	default:
@@ -135,29 +135,33 @@ func (tx *Tx) Delete(key string) error {
 //
 // It takes [AtLeast] and [AtMost], which limit the number after this addition. They are checked at the commit,
 // so [ErrOutOfBounds] comes from Transact. Only after its own Put or Delete of the key does Add know the result.
+//
+// It also takes [TTL], which only a new counter gets. So a later addition to the same key does not change it.
 func (tx *Tx) Add(key string, amount int64, opts ...Option) error {
-	o, err := parseOptions("Tx.Add", "", optionBound, opts)
+	o, err := parseOptions("Tx.Add", "", optionTTL|optionBound, opts)
 	if err = tx.check(cmp.Or(err, checkKey(key))); err != nil {
 		return err
 	}
 	if tx.changes[key].kind == changeAdd {
-		return tx.check(tx.addToStored(key, amount, o.bounds))
+		return tx.check(tx.addToStored(key, amount, o))
 	}
-	return tx.check(tx.addToOwn(key, amount, o.bounds))
+	return tx.check(tx.addToOwn(key, amount, o))
 }
 
-func (tx *Tx) addToStored(key string, amount int64, limits bounds) error {
+func (tx *Tx) addToStored(key string, amount int64, o *options) error {
 	earlier, isChanged := tx.changes[key]
 	total, sumErr := checkedSum(key, earlier.amount, amount)
-	stored, boundsErr := limits.beforeAdding(total)
+	stored, boundsErr := o.bounds.beforeAdding(total)
 	if err := cmp.Or(sumErr, boundsErr); err != nil {
 		return err
 	}
 
-	tx.changes[key] = change{kind: changeAdd, amount: total}
+	ttlS := earlier.ttlS
 	if !isChanged {
+		ttlS = o.ttlS
 		tx.added = append(tx.added, key)
 	}
+	tx.changes[key] = change{kind: changeAdd, amount: total, ttlS: ttlS}
 	if stored != (bounds{}) {
 		tx.bounds[key] = tx.bounds[key].tightened(stored)
 	}
@@ -165,16 +169,20 @@ func (tx *Tx) addToStored(key string, amount int64, limits bounds) error {
 }
 
 // addToOwn adds to a key that the function has put or deleted.
-func (tx *Tx) addToOwn(key string, amount int64, limits bounds) error {
+func (tx *Tx) addToOwn(key string, amount int64, o *options) error {
 	own := tx.changes[key]
 	exists := own.kind == changePut
-	before, boundsErr := limits.beforeAdding(amount)
+	before, boundsErr := o.bounds.beforeAdding(amount)
 	value, sumErr := sum(key, own.value, exists, amount)
 	if err := cmp.Or(boundsErr, before.check(key, own.value, exists), sumErr); err != nil {
 		return err
 	}
 
-	tx.changes[key] = change{kind: changePut, value: value, ttlS: own.ttlS}
+	ttlS := own.ttlS
+	if !exists {
+		ttlS = o.ttlS
+	}
+	tx.changes[key] = change{kind: changePut, value: value, ttlS: ttlS}
 	return nil
 }
 
@@ -313,6 +321,9 @@ func (tx *Tx) entry(key string) (entry Entry, exists bool) {
 		return stored, stored.Version != 0
 	case change.kind == changeAdd:
 		value, err := sum(key, stored.Value, stored.Version != 0, change.amount)
+		if stored.Version == 0 {
+			return newEntry(key, value, 0, change.ttlS), tx.check(err) == nil
+		}
 		return Entry{Key: key, Value: value, TTL: stored.TTL}, tx.check(err) == nil
 	default:
 		return newEntry(key, bytes.Clone(change.value), 0, change.ttlS), change.kind == changePut

@@ -55,13 +55,22 @@ class BaseTransaction(Generic[D]):
         """Deletes a key at the end of the transaction."""
         self._run.delete(key)
 
-    def add(self, key: Data, amount: int, *, at_least: int | None = None, at_most: int | None = None) -> None:
+    def add(
+        self,
+        key: Data,
+        amount: int,
+        *,
+        at_least: int | None = None,
+        at_most: int | None = None,
+        ttl: Time | None = None,
+    ) -> None:
         """Adds to a number at the end of the transaction. This causes no conflict unless the key is read.
 
         If this sum would be below `at_least` or above `at_most`, the transaction raises `OutOfBounds`.
+        Only a new counter gets `ttl`, so a later addition to the same key does not change it.
         Add first to the key that most transactions change.
         """
-        self._run.add(key, amount, bounds_of(at_least, at_most))
+        self._run.add(key, amount, bounds_of(at_least, at_most), ttl)
 
 
 class BaseLock(Generic[D]):

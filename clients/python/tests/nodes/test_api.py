@@ -96,6 +96,19 @@ def test_cursor_of_another_prefix_reveals_no_key_in_a_hash_keyspace(db, hashed, 
     keys.delete_range(prefix=name)
 
 
+def test_transaction_gives_a_time_to_live_only_to_a_new_counter(db, name):
+    new, existing = "a" + name, "q" + name
+
+    def count(txn):
+        txn.add(new, 1, ttl=600, at_most=1)
+        txn.add(existing, 1, ttl=600)
+        return [txn.ttl(new), txn.ttl(existing)]
+
+    db.put(existing, "1")
+    assert db.transact(count) == [600, None]
+    assert [(entry.text, entry.ttl) for entry in db.get_many([new, existing])] == [("1", 600), ("2", None)]
+
+
 def test_renewal_keeps_the_value(db, name):
     assert not db.renew(name, 600)
     version = db.put(name, "session", ttl=600)

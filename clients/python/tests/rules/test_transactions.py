@@ -4,6 +4,7 @@ import pytest
 
 import quorate
 from quorate import ops
+from quorate._rules.bounds import Bounds
 from quorate._rules.effects import Call, Wait
 from quorate._rules.transactions import pause_after, transact
 from quorate.v1.kv_pb2 import BatchGetResponse
@@ -48,6 +49,34 @@ def test_reads_become_conditions_and_each_key_has_one_operation():
     write = script.requests[-1]
     assert list(write.conditions) == [ops.absent("y"), ops.has_version("z", 4)]
     assert list(write.operations) == [ops.add("b", 5), ops.delete("a"), ops.put("c", "6", ttl=60)]
+
+
+def test_first_change_of_a_key_decides_the_time_to_live_of_its_additions():
+    def function(txn, _):
+        txn.put("a", "1", None)
+        txn.put("b", "1", 5)
+        txn.delete("c")
+        txn.add("z", 1, Bounds(at_most=9), ttl=60)
+        txn.add("y", 1)
+        with pytest.raises(KeyError), txn.joined():
+            txn.add("x", 1, ttl=5)
+            raise KeyError
+        for key in "abcxyz":
+            txn.add(key, 2, ttl=30)
+        txn.add("z", 4)
+
+    script = Script(done())
+    run(script, function)
+    [write] = script.requests
+    assert list(write.conditions) == [ops.Condition(key=b"z", at_most=8)]
+    assert list(write.operations) == [
+        ops.add("z", 7, ttl=60),
+        ops.put("a", "3"),
+        ops.put("b", "3", ttl=5),
+        ops.put("c", "2", ttl=30),
+        ops.add("x", 2, ttl=30),
+        ops.add("y", 3),
+    ]
 
 
 def test_reads_see_own_changes_and_read_each_key_once():

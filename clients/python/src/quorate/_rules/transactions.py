@@ -68,6 +68,8 @@ class _Replace:
 @dataclass(frozen=True)
 class _Add:
     amount: int
+    ttl_s: int | None = None
+    """That of the first addition. Only a new counter gets it."""
 
 
 @dataclass(frozen=True)
@@ -161,7 +163,9 @@ class Run:
         change, entry = self._changes.get(key), self._read.get(key)
         if isinstance(change, _Replace):
             return change.ttl_s
-        return None if entry is None else entry.ttl
+        if entry is not None:
+            return entry.ttl
+        return None if change is None else change.ttl_s
 
     def put(self, key: Data, value: Data, ttl: Time | None) -> None:
         self._check_running()
@@ -174,22 +178,25 @@ class Run:
         self._changes[arguments.key(key)] = _Replace(None)
         self._note_change()
 
-    def add(self, key: Data, amount: int, bounds: Bounds | None = None) -> None:
+    def add(self, key: Data, amount: int, bounds: Bounds | None = None, ttl: Time | None = None) -> None:
         self._check_running()
         key, amount = arguments.key(key), arguments.amount(amount)
-        match self._changes.get(key, _Add(0)):
-            case _Add(earlier):
+        given_ttl_s = None if ttl is None else arguments.ttl_s(ttl)
+        match self._changes.get(key, _Add(0, given_ttl_s)):
+            case _Add(earlier, ttl_s):
                 total = _checked(key, earlier + amount)
                 if bounds is not None:
                     stored = bounds.before_adding(total)
                     self._bounds[key] = stored.intersection(self._bounds.get(key, stored))
-                self._changes[key] = _Add(total)
+                self._changes[key] = _Add(total, ttl_s)
             case _Replace(value, ttl_s):
                 if bounds is not None and (
                     (number := _number(value)) is None or number + amount not in bounds
                 ):
                     raise OutOfBounds(key, 0, 0)
-                self._changes[key] = _Replace(_sum(key, value, amount), ttl_s)
+                self._changes[key] = _Replace(
+                    _sum(key, value, amount), given_ttl_s if value is None else ttl_s
+                )
         self._note_change()
 
     @contextmanager
@@ -548,7 +555,7 @@ def _outdated_key(key: bytes, read: ReadSet) -> _Outdated:
 
 def _operation(key: bytes, change: _Replace | _Add) -> ops.Operation:
     if isinstance(change, _Add):
-        return ops.add(key, change.amount)
+        return ops.add(key, change.amount, ttl=change.ttl_s)
     return ops.delete(key) if change.value is None else ops.put(key, change.value, ttl=change.ttl_s)
 
 
