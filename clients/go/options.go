@@ -22,6 +22,7 @@ type optionKind uint
 const (
 	optionTTL optionKind = 1 << iota
 	optionIfKey
+	optionIfValue
 	optionIf
 	optionHolding
 	optionWeakRead
@@ -35,6 +36,7 @@ const (
 	optionCursor
 
 	optionsOfRead  = optionWeakRead | optionAfter
+	optionsOfKey   = optionIfKey | optionIfValue
 	optionsOfWrite = optionIf | optionHolding
 	optionsOfScan  = optionsOfRead | optionLimit | optionReverse | optionKeysOnly
 )
@@ -121,7 +123,10 @@ func IfVersion(version uint64) Option {
 
 // IfValue requires that the key of the call exists and has this value.
 func IfValue(value []byte) Option {
-	return ifKey("IfValue", func(key string) Condition { return HasValue(key, value) })
+	option := ifKey("IfValue", func(key string) Condition { return HasValue(key, value) })
+	// Renew takes no other condition.
+	option.kind = optionIfValue
+	return option
 }
 
 // IfAbsent requires that the key of the call does not exist.

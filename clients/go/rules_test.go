@@ -161,6 +161,8 @@ func TestBadInputSendsNothing(t *testing.T) {
 			errorOf(db.Page(ctx, All(), Limit(0))),
 			errorOf(db.Count(ctx, All(), Limit(1))),
 			errorOf(db.Renew(ctx, "")),
+			errorOf(db.Renew(ctx, "k", IfVersion(1))),
+			errorOf(db.Renew(ctx, "k", IfValue(make([]byte, valueBytesMax+1)))),
 			errorOf(db.Write(ctx, []Op{{}})),
 			errorOf(db.Write(ctx, slices.Repeat([]Op{OpPut("k", make([]byte, valueBytesMax))}, 9))),
 			errorOf(db.DeleteRange(ctx, Prefix(""))),
@@ -211,6 +213,19 @@ func TestRenewDoesNotReviveAKeyThatExpiresMeanwhile(t *testing.T) {
 	scripted(t, []any{versions(1), refused, &batchGetResponse{Items: []batchGetItem{{}}}}, func(t *testing.T, db *Client, s *script) {
 		equal(t, must(db.Renew(t.Context(), "k", TTL(time.Hour))), false)
 		equal(t, shown(sent[writeRequest](s, 1).Conditions), "k@1")
+	})
+}
+
+func TestRenewWithAValueLeavesTheKeyOfTheNextOwner(t *testing.T) {
+	ownedBy := func(name string, version uint64) *batchGetResponse {
+		return &batchGetResponse{Items: []batchGetItem{{&versioned{Value: []byte(name), Version: version, TTLS: 60}}}}
+	}
+	answers := []any{ownedBy("ann", 1), done, ownedBy("ann", 7), refused, ownedBy("bob", 9), ownedBy("bob", 9)}
+	scripted(t, answers, func(t *testing.T, db *Client, s *script) {
+		equal(t, must(db.Renew(t.Context(), "k", IfValue([]byte("ann")))), true)
+		equal(t, must(db.Renew(t.Context(), "k", IfValue([]byte("ann")))), false)
+		equal(t, must(db.Renew(t.Context(), "k", IfValue(nil))), false)
+		equal(t, len(s.requests), len(answers))
 	})
 }
 

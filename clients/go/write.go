@@ -3,6 +3,7 @@
 package quorate
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -29,7 +30,7 @@ type Written struct {
 
 // Put stores a value and returns its version. It takes [TTL] and conditions.
 func (c *Client) Put(ctx context.Context, key string, value []byte, opts ...Option) (uint64, error) {
-	o, err := parseOptions("Put", key, optionsOfWrite|optionIfKey|optionTTL, opts)
+	o, err := parseOptions("Put", key, optionsOfWrite|optionsOfKey|optionTTL, opts)
 	err = cmp.Or(checkKey(key), checkValue(value), err)
 	written, err := c.write(ctx, o, Op{message: putMessage(key, value, o.ttlS), err: err})
 	return written.Version, err
@@ -37,7 +38,7 @@ func (c *Client) Put(ctx context.Context, key string, value []byte, opts ...Opti
 
 // Delete deletes a key and reports whether it existed. It takes conditions.
 func (c *Client) Delete(ctx context.Context, key string, opts ...Option) (bool, error) {
-	o, err := parseOptions("Delete", key, optionsOfWrite|optionIfKey, opts)
+	o, err := parseOptions("Delete", key, optionsOfWrite|optionsOfKey, opts)
 	if err != nil {
 		return false, err
 	}
@@ -48,7 +49,7 @@ func (c *Client) Delete(ctx context.Context, key string, opts ...Option) (bool, 
 // Add adds to a number in decimal text, and returns the sum. An absent key counts as 0. It takes [TTL],
 // [AtLeast], [AtMost] and conditions.
 func (c *Client) Add(ctx context.Context, key string, amount int64, opts ...Option) (int64, error) {
-	o, err := parseOptions("Add", key, optionsOfWrite|optionIfKey|optionTTL|optionBound, opts)
+	o, err := parseOptions("Add", key, optionsOfWrite|optionsOfKey|optionTTL|optionBound, opts)
 	written, err := c.write(ctx, o, addition(key, amount, o, err))
 	if err != nil {
 		return 0, err
@@ -58,18 +59,30 @@ func (c *Client) Add(ctx context.Context, key string, amount int64, opts ...Opti
 
 // Renew begins the time to live of a key again, and reports whether the key exists. It keeps the value, and never
 // creates a key. It takes [TTL]; the default is the stored one, and a key without one then stays as it is.
+// With [IfValue], such as the name of an owner, a key with another value counts as absent.
 //
 // It is a transaction, which gives the key a new version, and has the errors of [Client.Transact].
 func (c *Client) Renew(ctx context.Context, key string, opts ...Option) (bool, error) {
-	o, err := parseOptions("Renew", "", optionTTL, opts)
+	o, err := parseOptions("Renew", key, optionTTL|optionIfValue, opts)
+	for _, required := range o.conditions {
+		err = cmp.Or(err, required.check())
+	}
 	if err != nil {
 		return false, err
 	}
 
 	err = c.Transact(ctx, func(tx *Tx) error {
 		entry, err := tx.Get(key)
-		if err != nil || entry.TTL == 0 && o.ttlS == 0 {
+		if err != nil {
 			return err
+		}
+		for _, required := range o.conditions {
+			if !bytes.Equal(entry.Value, required.message.Value) {
+				return ErrNotFound
+			}
+		}
+		if entry.TTL == 0 && o.ttlS == 0 {
+			return nil
 		}
 		return tx.Put(key, entry.Value, TTL(cmp.Or(time.Duration(o.ttlS)*time.Second, entry.TTL)))
 	})

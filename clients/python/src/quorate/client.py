@@ -220,12 +220,13 @@ class Client(BaseClient[Driver]):
         steps = self._keys.add(add, conditions_of(key, **conditions), request_id, lease_of(holding))
         return self._driver.run(steps)
 
-    def renew(self, key: Data, ttl: Time | None = None) -> bool:
+    def renew(self, key: Data, ttl: Time | None = None, *, if_value: Data = arguments.OMITTED) -> bool:
         """Starts the time to live of a key again, keeps its value, and returns whether the key exists.
 
         Without `ttl`, the key keeps the one with which it was stored. If it has none, nothing is changed.
+        With `if_value`, such as the name of an owner, a key with another value counts as absent.
         """
-        return cast(bool, self._driver.run(transactions.renew(self._keys, key, ttl)))
+        return cast(bool, self._driver.run(transactions.renew(self._keys, key, ttl, if_value)))
 
     def write(
         self,

@@ -116,6 +116,8 @@ def test_renewal_keeps_the_value(db, name):
     renewed = db.get(name)
     assert (renewed.text, renewed.ttl) == ("session", 600)
     assert renewed.version > version
+    assert (db.renew(name, if_value="other"), db.get(name)) == (False, renewed)
+    assert db.renew(name, if_value="session")
 
 
 def test_put_many_needs_one_write_for_each_shard(db, hashed, name):

@@ -48,6 +48,7 @@ MISTYPED = {
     "fraction as amount": lambda db: db.add("k", 1.5),
     "fraction as bound": lambda db: db.add("k", 1, at_least=0.5),
     "bytes as cursor": lambda db: db.page(cursor=b"AA"),
+    "None as owner": lambda db: db.renew("k", if_value=None),
     "one key as keys": lambda db: db.get_many("key"),
     "misspelt condition": lambda db: db.put("k", "v", if_abesnt=True),
     "misspelt consistency": lambda db: db.get("k", folower=True),

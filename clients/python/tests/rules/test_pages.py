@@ -93,3 +93,9 @@ def test_renewal_does_not_revive_a_key():
 def test_renewal_leaves_a_key_without_a_time_to_live():
     script = Script(batch(4))
     assert script.run(renew(script.keys, "a", None)) is True
+
+
+def test_renewal_with_a_value_leaves_the_key_of_the_next_owner():
+    script = Script(batch(4), done(), batch(4), condition_failed(), batch(5), batch(5), batch(0))
+    renewed = [script.run(renew(script.keys, "a", 60, if_value=value)) for value in ("4", b"4", "", "")]
+    assert renewed == [True, False, False, False]

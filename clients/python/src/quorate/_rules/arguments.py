@@ -3,6 +3,7 @@
 import math
 from collections.abc import Iterable
 from datetime import timedelta
+from typing import Any
 from uuid import UUID
 
 from quorate.errors import Invalid
@@ -12,6 +13,8 @@ from quorate.v1.kv_pb2 import KeyRange
 KEY_BYTES_MAX = 2_048
 VALUE_BYTES_MAX = 1_048_576
 NUMBERS = range(-(2**63), 2**63)
+OMITTED: Any = object()
+"""The default of an argument for which `None` must not mean the same."""
 
 
 def invalid(name: str, reason: str) -> Invalid:

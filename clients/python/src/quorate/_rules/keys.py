@@ -10,6 +10,7 @@ from uuid import UUID
 
 from quorate import ops
 from quorate._rules import arguments
+from quorate._rules.arguments import OMITTED
 from quorate._rules.bounds import is_bound
 from quorate._rules.effects import BATCH_GET, DELETE_RANGE, FOLLOW, GET, SCAN, WRITE, Steps
 from quorate._rules.ids import PendingWrite
@@ -21,7 +22,6 @@ from quorate.v1 import kv_pb2
 from quorate.v1.kv_pb2 import Answered, Condition, Freshness, KeyRange, Operation
 
 WRITE_BYTES_MAX = 4_194_304
-_OMITTED: Any = object()
 
 
 @dataclass(frozen=True)
@@ -61,8 +61,8 @@ def read_mode(
 def conditions_of(
     key: Data,
     *,
-    if_version: int | None = _OMITTED,
-    if_value: Data | None = _OMITTED,
+    if_version: int | None = OMITTED,
+    if_value: Data | None = OMITTED,
     if_absent: bool = False,
     if_present: bool = False,
 ) -> list[Condition]:
@@ -75,8 +75,8 @@ def conditions_of(
             )
             warnings.warn(message, FutureWarning, stacklevel=3)
     conditions = [
-        None if if_version is None or if_version is _OMITTED else ops.has_version(key, if_version),
-        None if if_value is None or if_value is _OMITTED else ops.has_value(key, if_value),
+        None if if_version is None or if_version is OMITTED else ops.has_version(key, if_version),
+        None if if_value is None or if_value is OMITTED else ops.has_value(key, if_value),
         ops.absent(key) if if_absent else None,
         ops.present(key) if if_present else None,
     ]

@@ -332,16 +332,19 @@ def transact(keys: Keys, function: Callable[[Run], Any], lease: Lease | None) ->
     return _Runs(keys, invoke, lease).repeat()
 
 
-def renew(keys: Keys, given: Data, ttl: Time | None) -> Steps[Any]:
+def renew(keys: Keys, given: Data, ttl: Time | None, if_value: Data = arguments.OMITTED) -> Steps[Any]:
     """Stores the value of a key again. As a transaction, it waits in line with concurrent renewals."""
     key = arguments.key(given)
     given_ttl_s = None if ttl is None else arguments.ttl_s(ttl)
+    required = None if if_value is arguments.OMITTED else arguments.value(if_value)
 
     def store_again(run: Run) -> Steps[bool]:
         [value] = yield from run.get_many([key])
-        if value is not None and (ttl_s := given_ttl_s or (yield from run.ttl(key))):
+        if value is None or (required is not None and value != required):
+            return False
+        if ttl_s := given_ttl_s or (yield from run.ttl(key)):
             run.put(key, value, ttl_s)
-        return value is not None
+        return True
 
     return _Runs(keys, store_again, None).repeat()
 
