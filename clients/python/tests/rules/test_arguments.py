@@ -76,6 +76,11 @@ def test_wrong_type_is_a_type_error(closed, name):
         MISTYPED[name](closed)
 
 
+def test_misspelt_argument_of_a_scan_is_named_without_an_internal_function(closed):
+    with pytest.raises(TypeError, match=r"^unexpected keyword argument 'prefx'$"):
+        closed.scan(prefx="a")
+
+
 @pytest.mark.parametrize("name", ["if_version", "if_value"])
 def test_none_as_a_condition_is_warned_of_at_the_line_of_the_caller(closed, name):
     with (
