@@ -49,6 +49,20 @@ func newEntry(key string, value []byte, version uint64, ttlS uint32) Entry {
 	return Entry{Key: key, Value: value, Version: version, TTL: time.Duration(ttlS) * time.Second}
 }
 
+// TimedEntry is the result of [Client.GetTimed]. The time is not in [Entry], so that two reads of an unchanged
+// key give equal entries.
+type TimedEntry struct {
+	Entry
+	// TTLLeft is the rest of TTL when the node answered, or 0 without a TTL. It is an estimate: a key can still
+	// exist at 0, for example after a change of the leader.
+	TTLLeft time.Duration
+}
+
+func newTimedEntry(key string, found *versioned) TimedEntry {
+	entry := newEntry(key, found.Value, found.Version, found.TTLS)
+	return TimedEntry{Entry: entry, TTLLeft: time.Duration(found.TTLLeftMs) * time.Millisecond}
+}
+
 // New checks the configuration and creates a client, which connects at its first request.
 func New(config Config) (*Client, error) {
 	return newClient(config.withDefaults(os.Getenv))
@@ -97,9 +111,19 @@ func (c *Client) Keyspace(name string) *Client {
 
 // Get reads a key, and returns [ErrNotFound] if it is absent. It takes a read option.
 func (c *Client) Get(ctx context.Context, key string, opts ...Option) (Entry, error) {
-	o, err := parseOptions("Get", "", optionsOfRead, opts)
+	found, err := c.get(ctx, "Get", key, opts)
+	return found.Entry, err
+}
+
+// GetTimed is like [Client.Get], and also returns what is left of the time to live.
+func (c *Client) GetTimed(ctx context.Context, key string, opts ...Option) (TimedEntry, error) {
+	return c.get(ctx, "GetTimed", key, opts)
+}
+
+func (c *Client) get(ctx context.Context, call, key string, opts []Option) (TimedEntry, error) {
+	o, err := parseOptions(call, "", optionsOfRead, opts)
 	if err = cmp.Or(c.err, checkKey(key), err); err != nil {
-		return Entry{}, err
+		return TimedEntry{}, err
 	}
 
 	message := &getRequest{Key: key, Read: o.read, Keyspace: c.keyspace, Freshness: o.freshness}
@@ -109,18 +133,18 @@ func (c *Client) Get(ctx context.Context, key string, opts ...Option) (Entry, er
 	}
 	responses, f := send(ctx, c.sender, get, func(r *getResponse) bool { return r.Answered != nil })
 	if f != nil {
-		return Entry{}, f.toError()
+		return TimedEntry{}, f.toError()
 	}
 
 	response := responses[0]
 	c.sender.direct.observe(get.target, response.Answered)
 	if err := c.observe(response.Answered, response.Answered.AsOf, o.freshness); err != nil {
-		return Entry{}, err
+		return TimedEntry{}, err
 	}
 	if response.Found == nil {
-		return Entry{}, notFound(key)
+		return TimedEntry{}, notFound(key)
 	}
-	return newEntry(key, response.Found.Value, response.Found.Version, response.Found.TTLS), nil
+	return newTimedEntry(key, response.Found), nil
 }
 
 // GetMany reads up to 1,000 keys at one moment, and returns those that exist. It takes a read option; with
@@ -134,9 +158,25 @@ func (c *Client) GetMany(ctx context.Context, keys []string, opts ...Option) (ma
 	return found, err
 }
 
+// GetManyTimed is like [Client.GetMany], and also returns what is left of each time to live.
+func (c *Client) GetManyTimed(ctx context.Context, keys []string, opts ...Option) (map[string]TimedEntry, error) {
+	o, err := parseOptions("GetManyTimed", "", optionsOfRead, opts)
+	if err = cmp.Or(c.err, err); err != nil {
+		return nil, err
+	}
+	found, _, err := readSnapshot(ctx, c, keys, o, newTimedEntry)
+	return found, err
+}
+
 // snapshot also returns the highest timestamp of the shards of the keys.
 func (c *Client) snapshot(ctx context.Context, keys []string, o *options) (map[string]Entry, uint64, error) {
-	found := map[string]Entry{}
+	return readSnapshot(ctx, c, keys, o, func(key string, found *versioned) Entry { return newTimedEntry(key, found).Entry })
+}
+
+func readSnapshot[E any](
+	ctx context.Context, c *Client, keys []string, o *options, entryOf func(string, *versioned) E,
+) (map[string]E, uint64, error) {
+	found := map[string]E{}
 	if err := checkKeys(keys); err != nil || len(keys) == 0 {
 		return found, 0, err
 	}
@@ -157,7 +197,7 @@ func (c *Client) snapshot(ctx context.Context, keys []string, o *options) (map[s
 	}
 	for i, item := range responses[0].Items {
 		if item.Found != nil {
-			found[keys[i]] = newEntry(keys[i], item.Found.Value, item.Found.Version, item.Found.TTLS)
+			found[keys[i]] = entryOf(keys[i], item.Found)
 		}
 	}
 	return found, asOf, nil

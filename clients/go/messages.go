@@ -61,9 +61,10 @@ type answered struct {
 }
 
 type versioned struct {
-	Value   []byte `pb:"1"`
-	Version uint64 `pb:"2,fixed64"`
-	TTLS    uint32 `pb:"3"`
+	Value     []byte `pb:"1"`
+	Version   uint64 `pb:"2,fixed64"`
+	TTLS      uint32 `pb:"3"`
+	TTLLeftMs uint64 `pb:"4"`
 }
 
 type keyValue struct {

@@ -129,6 +129,20 @@ func TestRenewKeepsTheValueAndCreatesNoKey(t *testing.T) {
 	equal(t, fmt.Sprintf("%d %s %s", len(versions), versions[0].Value, versions[0].TTL), "22 ann 1h0m0s")
 }
 
+func TestTimeLeftIsBesideAnEntryThatStaysEqual(t *testing.T) {
+	db, ctx := connect(t, Config{}), t.Context()
+	must(db.Write(ctx, []Op{OpPut("left/lease", nil, TTL(time.Hour)), OpPut("left/lasting", nil)}))
+	found := must(db.GetManyTimed(ctx, []string{"left/lease", "left/lasting", "left/absent"}))
+	equal(t, len(found), 2)
+	equal(t, found["left/lasting"].TTLLeft, 0)
+	is(t, errorOf(db.GetTimed(ctx, "left/absent")), ErrNotFound)
+
+	for _, lease := range []TimedEntry{found["left/lease"], must(db.GetTimed(ctx, "left/lease"))} {
+		equal(t, lease.TTLLeft > 50*time.Minute && lease.TTLLeft <= time.Hour, true)
+		equal(t, must(db.Get(ctx, "left/lease")), lease.Entry)
+	}
+}
+
 func TestTransactionsSeeWhatAMapHas(t *testing.T) {
 	db, random := connect(t, Config{}), rand.New(rand.NewPCG(1, 2))
 	anyKey := func() string { return fmt.Sprintf("model/%02d", random.IntN(20)) }

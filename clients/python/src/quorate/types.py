@@ -43,8 +43,14 @@ class Conditions(TypedDict, total=False):
     if_present: bool
 
 
+class _Timed:
+    """Has the time left outside of the fields of `Entry`, since programs compare and unpack those."""
+
+    __slots__ = ("_ttl_left",)
+
+
 @dataclass(frozen=True, slots=True)
-class Entry:
+class Entry(_Timed):
     """A key with its value. `ttl` is the time to live with which it was stored, in seconds."""
 
     key: bytes
@@ -56,6 +62,15 @@ class Entry:
     def text(self) -> str:
         """The value, decoded as UTF-8."""
         return self.value.decode()
+
+    @property
+    def ttl_left(self) -> float | None:
+        """The seconds that were left of `ttl` when the node answered. An estimate; the key can outlast it.
+
+        `None` without a `ttl`, and unless `get` or `get_many` has returned the entry. It is not a field, so
+        comparisons ignore it and copies lack it.
+        """
+        return getattr(self, "_ttl_left", None)
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,6 +26,7 @@ def test_put_get_and_delete(db, name):
     assert db.get(name).text == "grüß"
     empty = db.put(name, b"", ttl=600)
     assert db.get_many(["z" + name, name]) == [None, Entry(name.encode(), b"", empty, 600)]
+    assert 0 < db.get(name).ttl_left <= 600
     assert db.get_many([]) == []
     assert (db.delete(name), db.delete(name)) == (True, False)
 

@@ -1,5 +1,7 @@
 """Scans, histories, sessions and reads of one moment."""
 
+from dataclasses import astuple
+
 import pytest
 
 import quorate
@@ -8,7 +10,15 @@ from quorate._rules import failures
 from quorate._rules.history import read_history
 from quorate._rules.keys import LINEARIZABLE, read_mode
 from quorate._rules.scans import Scan
-from quorate.v1.kv_pb2 import READ_KIND_FOLLOWER, FollowResponse, KeyHistoryResponse, KeyRange, ScanResponse
+from quorate.v1.kv_pb2 import (
+    READ_KIND_FOLLOWER,
+    BatchGetResponse,
+    FollowResponse,
+    GetResponse,
+    KeyHistoryResponse,
+    KeyRange,
+    ScanResponse,
+)
 
 from .script import BROKEN, Script, done, found, refusal
 
@@ -22,6 +32,20 @@ def scan_keys(script, limit=None, mode=LINEARIZABLE):
     while not scan.is_complete:
         keys += [entry.key for entry in script.run(scan.next_page())]
     return keys
+
+
+def test_time_left_is_no_part_of_the_identity_of_an_entry():
+    def item(**times):
+        return {"found": {"value": b"v", "version": 4, **times}}
+
+    items = [item(ttl_s=60), item()]
+    script = Script(GetResponse(**item(ttl_s=60, ttl_left_ms=1500)), BatchGetResponse(items=items))
+    early = script.run(script.keys.get("k"))
+    overdue, lasting = script.run(script.keys.get_many(["k", "other"]))
+    built = quorate.Entry(b"k", b"v", 4, 60)
+    assert [entry.ttl_left for entry in (early, overdue, lasting, built)] == [1.5, 0, None, None]
+    assert {early, overdue} == {built}
+    assert astuple(early) == (b"k", b"v", 4, 60)
 
 
 def test_scan_continues_with_all_resume_fields_and_the_rest_of_its_limit():

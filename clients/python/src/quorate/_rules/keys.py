@@ -343,7 +343,11 @@ class Keys:
 def _entry(key: bytes, item: kv_pb2.GetResponse | kv_pb2.BatchGetItem) -> Entry | None:
     if not item.HasField("found"):
         return None
-    return Entry(key, item.found.value, item.found.version, item.found.ttl_s or None)
+    entry = Entry(key, item.found.value, item.found.version, item.found.ttl_s or None)
+    if entry.ttl is not None:
+        # An entry is frozen, and its constructor takes only the fields.
+        object.__setattr__(entry, "_ttl_left", item.found.ttl_left_ms / 1000)
+    return entry
 
 
 def _first_key(operations: Sequence[Operation]) -> bytes:
