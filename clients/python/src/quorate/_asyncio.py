@@ -240,6 +240,7 @@ class Driver:
         outcome = None
         try:
             outcome = await self._send_on(connection, effect)
+            connection.note(outcome, self._sender.environment.now())
         finally:
             self._give_back(connection, outcome)
         return outcome

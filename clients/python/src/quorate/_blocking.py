@@ -144,6 +144,7 @@ class Driver:
         outcome = None
         try:
             outcome = self._send(connection, effect)
+            connection.note(outcome, self._sender.environment.now())
         finally:
             self._give_back(connection, outcome)
         return outcome

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from quorate._certificates import Certificates
+from quorate._rules import retries
 from quorate._rules.effects import Method
 from quorate._rules.failures import Failure
 from quorate._transport import Transport, Use
@@ -23,6 +24,8 @@ class Connection:
     calls: int = 0
     is_retired: bool = False
     """It gets no further calls, and is closed after its last one."""
+    answered_at: float | None = None
+    """When the node last answered a call, not counting watches and streams."""
     stubs: dict[str, Any] = field(default_factory=dict)
     """By the path of their method. gRPC takes long to create one."""
 
@@ -33,6 +36,21 @@ class Connection:
             create = self.channel.unary_stream if method.is_stream else self.channel.unary_unary
             stub = self.stubs[method.path] = create(method.path, _encode, method.response.FromString)
         return stub
+
+    def note(self, outcome: object, now: float) -> None:
+        """Retires a connection that has become silent, so that the retry gets a new one.
+
+        Pings take twice as long as an attempt to notice that, and a client with one address does not search.
+        A connection that has never answered stays: gRPC may still be establishing it.
+        """
+        if not isinstance(outcome, Failure) or outcome.is_from_node:
+            self.answered_at = now
+        elif (
+            self.use is Use.SMALL
+            and self.answered_at is not None
+            and retries.has_timed_out(now - self.answered_at, retries.ATTEMPT_FIRST)
+        ):
+            self.is_retired = True
 
 
 class Connections:

@@ -1,4 +1,4 @@
-"""TCP relays that lose the response to one request, or are slow."""
+"""TCP relays that lose the response to one request, forget connections, or are slow."""
 
 import socket
 import threading
@@ -50,6 +50,25 @@ class Relay:
                     break
                 client.sendall(header + payload)
             client.shutdown(socket.SHUT_RDWR)
+
+
+class Firewall(Relay):
+    """After `forget`, it drops the requests of the existing connections, and does not close them."""
+
+    def __init__(self, target):
+        self._known = set()
+        super().__init__(target, marker=None)
+
+    def forget(self):
+        self._known.clear()
+
+    def _copy_requests(self, client, node):
+        self._known.add(client)
+        with suppress(OSError):
+            while data := client.recv(65_536):
+                if client in self._known:
+                    node.sendall(data)
+            node.shutdown(socket.SHUT_RDWR)
 
 
 class SlowLink(Relay):

@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 import quorate
-from quorate import _idle
+from quorate import _idle, _transport
 from quorate._connections import Connections
 from quorate._rules import routes, sender
 from quorate._rules.settings import settings_of
@@ -20,7 +20,7 @@ from quorate._transport import Transport, Use
 
 from . import clients
 from .cluster import PATIENCE, wait_until
-from .relay import Relay
+from .relay import Firewall, Relay
 
 
 def test_client_connects_at_its_first_request_and_keeps_the_connection(cluster, connect, kind, name):
@@ -30,6 +30,17 @@ def test_client_connects_at_its_first_request_and_keeps_the_connection(cluster, 
         assert [db.session().add(name, 1) for _ in range(20)] == list(range(1, 21))
         # A busy machine can miss a keepalive ping.
         assert 1 <= relay.connections <= 3
+
+
+def test_only_address_gets_a_new_connection_after_a_silent_attempt(cluster, connect, kind, monkeypatch):
+    # Neither a ping nor a search may replace the connection.
+    monkeypatch.setattr(_transport, "_PING_TIMEOUT_MS", 2 * PATIENCE * 1000)
+    monkeypatch.setattr(routes.Routes, "learn", lambda *_: None)
+    with closing(Firewall(cluster.nodes[0].address)) as firewall:
+        db = connect(kind, firewall.address)
+        db.get("none")
+        firewall.forget()
+        assert db.with_timeout(20).get("none") is None
 
 
 def test_client_keeps_trying_a_failed_node_at_short_intervals(connect):
