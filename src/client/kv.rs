@@ -464,10 +464,7 @@ impl Kv {
         options: WriteOptions,
     ) -> Result<Option<Added>> {
         let within = KeyCondition::within(&key, stored_bounds(bounds, amount)?).map(Requirement::Key);
-        let add = match ttl {
-            None => Mutation::Add { key, amount },
-            Some(ttl) => Mutation::AddWithTtl { key, amount, ttl },
-        };
+        let add = Mutation::add(key, amount, ttl);
 
         let (Written { id, outcome, .. }, numbers) =
             self.mutate(within.collect(), vec![add], options).await?;

@@ -23,7 +23,7 @@ use quorate_base::env::sync::Locked;
 use quorate_base::injected::is_injected;
 use quorate_base::types::number::{Bounds, NoSum, OutOfBounds};
 use quorate_base::types::request::{
-    KeyCondition, KeyValue, Mutation, Operation, ReadKind, Requirement, StoredValue, Versioned,
+    KeyCondition, KeyValue, Mutation, ReadKind, Requirement, StoredValue, Versioned,
 };
 use quorate_base::types::{Key, KeyRange, Timestamp, Ttl, Value, number};
 
@@ -80,7 +80,7 @@ pub struct Transaction {
 #[derive(Default)]
 struct Run {
     read: ReadSet,
-    changes: BTreeMap<Key, Operation>,
+    changes: BTreeMap<Key, Mutation>,
     /// The keys whose first change was an addition, in that order.
     added_keys: Vec<Key>,
     /// What the stored numbers must be within.
@@ -209,21 +209,21 @@ impl Transaction {
     /// Stores a value at the end of the transaction.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Value>) {
         let key = Key::copy_from_slice(key.as_ref());
-        let put = Operation::Put { key: key.clone(), value: value.into() };
+        let put = Mutation::Put { key: key.clone(), value: value.into() };
         self.run.locked().changes.insert(key, put);
     }
 
     /// Like [`Transaction::put`], for a value that is deleted after its time to live.
     pub fn put_with_ttl(&self, key: impl AsRef<[u8]>, value: impl Into<Value>, ttl: Ttl) {
         let key = Key::copy_from_slice(key.as_ref());
-        let put = Operation::PutWithTtl { key: key.clone(), value: value.into(), ttl };
+        let put = Mutation::PutWithTtl { key: key.clone(), value: value.into(), ttl };
         self.run.locked().changes.insert(key, put);
     }
 
     /// Deletes a key at the end of the transaction.
     pub fn delete(&self, key: impl AsRef<[u8]>) {
         let key = Key::copy_from_slice(key.as_ref());
-        self.run.locked().changes.insert(key.clone(), Operation::Delete { key });
+        self.run.locked().changes.insert(key.clone(), Mutation::Delete { key });
     }
 
     /// Adds to a number at the end of the transaction, as [`Kv::add`]. Several transactions can add to the same number at
@@ -234,7 +234,7 @@ impl Transaction {
     pub fn add(&self, key: impl AsRef<[u8]>, amount: i64) -> Result<()> {
         let key = Key::copy_from_slice(key.as_ref());
         let mut run = self.run.locked();
-        let change = run.change_after_adding(&key, amount)?;
+        let change = run.change_after_adding(&key, amount, None)?;
         run.store_addition(change);
         Ok(())
     }
@@ -251,41 +251,65 @@ impl Transaction {
         amount: i64,
         bounds: Bounds,
     ) -> Result<(), FunctionError> {
-        let key = Key::copy_from_slice(key.as_ref());
-        let mut run = self.run.locked();
-        let change = run.change_after_adding(&key, amount)?;
+        self.run.locked().add_within(Key::copy_from_slice(key.as_ref()), amount, bounds, None)
+    }
 
-        match &change {
-            // The amount includes the earlier ones.
-            Operation::Add { amount, .. } => {
-                let stored = stored_bounds(bounds, *amount)?;
-                let earlier = run.bounds.entry(key).or_default();
-                *earlier = earlier.and(stored);
-            }
-            Operation::Put { value, .. } | Operation::PutWithTtl { value, .. }
-                if number::parse(value).is_some_and(|sum| bounds.contains(sum)) => {}
-            Operation::Put { .. } | Operation::PutWithTtl { .. } | Operation::Delete { .. } => {
-                return Err(OutOfBounds::new(key).into());
-            }
-        }
-        run.store_addition(change);
-        Ok(())
+    /// Like [`Transaction::add_within`], for a counter that ends after a fixed time: see [`Kv::add_with_ttl`].
+    /// `Bounds::default()` accepts any sum. Of several additions to one key, the first one decides about its time to live.
+    ///
+    /// Limit such a counter with the bounds. A read can still return the number of a counter that has just ended.
+    pub fn add_with_ttl(
+        &self,
+        key: impl AsRef<[u8]>,
+        amount: i64,
+        ttl: Ttl,
+        bounds: Bounds,
+    ) -> Result<(), FunctionError> {
+        self.run.locked().add_within(Key::copy_from_slice(key.as_ref()), amount, bounds, Some(ttl))
     }
 }
 
 impl Run {
-    /// The change of a key that combines an addition with its earlier changes.
-    fn change_after_adding(&self, key: &Key, amount: i64) -> Result<Operation> {
-        let put = |value, ttl| Ok(Operation::put(key.clone(), sum(key, value, amount)?, ttl));
+    fn add_within(
+        &mut self,
+        key: Key,
+        amount: i64,
+        bounds: Bounds,
+        ttl: Option<Ttl>,
+    ) -> Result<(), FunctionError> {
+        let change = self.change_after_adding(&key, amount, ttl)?;
+
+        match &change {
+            // The amount includes the earlier ones.
+            Mutation::Add { amount, .. } | Mutation::AddWithTtl { amount, .. } => {
+                let stored = stored_bounds(bounds, *amount)?;
+                let earlier = self.bounds.entry(key).or_default();
+                *earlier = earlier.and(stored);
+            }
+            Mutation::Put { value, .. } | Mutation::PutWithTtl { value, .. }
+                if number::parse(value).is_some_and(|sum| bounds.contains(sum)) => {}
+            Mutation::Put { .. } | Mutation::PutWithTtl { .. } | Mutation::Delete { .. } => {
+                return Err(OutOfBounds::new(key).into());
+            }
+        }
+        self.store_addition(change);
+        Ok(())
+    }
+
+    /// The change of a key that combines an addition with its earlier changes. Only a new counter gets `new_ttl`.
+    fn change_after_adding(&self, key: &Key, amount: i64, new_ttl: Option<Ttl>) -> Result<Mutation> {
+        let put = |value, ttl| Ok(Mutation::put(key.clone(), sum(key, value, amount)?, ttl));
+        let add = |earlier: i64, ttl| match earlier.checked_add(amount) {
+            Some(amount) => Ok(Mutation::add(key.clone(), amount, ttl)),
+            None => Err(Error::NoSum { key: key.clone(), reason: NoSum::OutOfRange }),
+        };
         match self.changes.get(key) {
-            None => Ok(Operation::Add { key: key.clone(), amount }),
-            Some(Operation::Add { amount: earlier, .. }) => match earlier.checked_add(amount) {
-                Some(amount) => Ok(Operation::Add { key: key.clone(), amount }),
-                None => Err(Error::NoSum { key: key.clone(), reason: NoSum::OutOfRange }),
-            },
-            Some(Operation::Put { value, .. }) => put(Some(value), None),
-            Some(Operation::PutWithTtl { value, ttl, .. }) => put(Some(value), Some(*ttl)),
-            Some(Operation::Delete { .. }) => put(None, None),
+            None => add(0, new_ttl),
+            Some(Mutation::Add { amount: earlier, .. }) => add(*earlier, None),
+            Some(Mutation::AddWithTtl { amount: earlier, ttl, .. }) => add(*earlier, Some(*ttl)),
+            Some(Mutation::Put { value, .. }) => put(Some(value), None),
+            Some(Mutation::PutWithTtl { value, ttl, .. }) => put(Some(value), Some(*ttl)),
+            Some(Mutation::Delete { .. }) => put(None, new_ttl),
         }
     }
 
@@ -297,7 +321,7 @@ impl Run {
         subjects
     }
 
-    fn store_addition(&mut self, change: Operation) {
+    fn store_addition(&mut self, change: Mutation) {
         let key = change.key().clone();
         if self.changes.insert(key.clone(), change).is_none() {
             self.added_keys.push(key);
@@ -306,17 +330,18 @@ impl Run {
 
     /// Whether the value of a key is known without a request. An addition still needs the stored number.
     fn is_known(&self, key: &Key) -> bool {
-        let is_replaced = |change: &Operation| !matches!(change, Operation::Add { .. });
-        self.changes.get(key).is_some_and(is_replaced) || self.read.has(key)
+        self.changes.get(key).is_some_and(|change| !change.adds()) || self.read.has(key)
     }
 
     /// The value that the function sees: what it has read, with its own change applied.
     fn value(&self, key: &Key) -> Result<Option<Value>> {
         let read = self.read.value(key);
         Ok(match self.changes.get(key) {
-            Some(Operation::Put { value, .. } | Operation::PutWithTtl { value, .. }) => Some(value.clone()),
-            Some(Operation::Delete { .. }) => None,
-            Some(Operation::Add { amount, .. }) => Some(sum(key, read, *amount)?),
+            Some(Mutation::Put { value, .. } | Mutation::PutWithTtl { value, .. }) => Some(value.clone()),
+            Some(Mutation::Delete { .. }) => None,
+            Some(Mutation::Add { amount, .. } | Mutation::AddWithTtl { amount, .. }) => {
+                Some(sum(key, read, *amount)?)
+            }
             None => read.cloned(),
         })
     }
@@ -403,10 +428,10 @@ impl Run {
     /// that is the first addition without a read. The others are sorted, so that competing transactions begin in the same shard
     /// and one of them succeeds.
     fn operations(&self) -> Vec<Mutation> {
-        let is_addition = |key: &Key| matches!(self.changes.get(key), Some(Operation::Add { .. }));
+        let is_addition = |key: &Key| self.changes.get(key).is_some_and(Mutation::adds);
         let first = self.added_keys.iter().find(|key| is_addition(key) && !self.read.has(key));
 
-        let mut operations: Vec<Mutation> = self.changes.values().cloned().map(Mutation::from).collect();
+        let mut operations: Vec<Mutation> = self.changes.values().cloned().collect();
         operations.sort_by_key(|operation| Some(operation.key()) != first);
         operations
     }

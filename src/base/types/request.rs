@@ -278,6 +278,14 @@ impl Mutation {
         Operation::put(key, value, ttl).into()
     }
 
+    /// Adds to a number. With `ttl`, a new counter gets that time to live.
+    pub fn add(key: Key, amount: i64, ttl: Option<Ttl>) -> Mutation {
+        match ttl {
+            None => Mutation::Add { key, amount },
+            Some(ttl) => Mutation::AddWithTtl { key, amount, ttl },
+        }
+    }
+
     /// Whether it gives its key a time to live.
     pub fn has_ttl(&self) -> bool {
         matches!(self, Mutation::PutWithTtl { .. } | Mutation::AddWithTtl { .. })

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::convert::KEYS_MAX;
 use quorate_base::env::sync::Locked;
-use quorate_base::types::{Key, Ttl};
+use quorate_base::types::{Key, Ttl, Value};
 
 use super::{Committed, FunctionError, Run, RunOutcome, Transaction, TransactionError, WRITE_TIME_MIN};
 use crate::kv::Kv;
@@ -103,8 +103,22 @@ impl Kv {
     /// Starts the time to live of a key again, and keeps its value: as for a session that is in use. Without `ttl`, it is
     /// the one with which the key was stored. Returns whether the key existed. A key that has expired stays absent.
     pub async fn renew(&self, key: Key, ttl: Option<Ttl>) -> Result<bool> {
+        self.renew_value(key, None, ttl).await
+    }
+
+    /// Like [`Kv::renew`], only if the key has this value. A worker whose lease has ended then does not renew that of the next
+    /// owner. Returns whether the key had the value.
+    pub async fn renew_if(&self, key: Key, value: Value, ttl: Option<Ttl>) -> Result<bool> {
+        self.renew_value(key, Some(value), ttl).await
+    }
+
+    async fn renew_value(&self, key: Key, expected: Option<Value>, ttl: Option<Ttl>) -> Result<bool> {
         let renewed = self.transact(async |txn| {
             let Some(stored) = txn.get_stored(&key).await? else { return Ok(false) };
+            if expected.as_ref().is_some_and(|expected| *expected != stored.value) {
+                return Ok(false);
+            }
+
             if let Some(ttl) = ttl.or(stored.ttl) {
                 txn.put_with_ttl(&key, stored.value, ttl);
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use quorate::client::kv::{ReadOptions, WriteOptions};
-use quorate::client::{Kv, WatchOptions};
+use quorate::client::{Bounds, Kv, WatchOptions};
 use quorate::node::changes::merge::MergePlan;
 use quorate::types::request::Operation;
 use quorate::types::transaction::{Attempt, Protect, Step};
@@ -89,6 +89,44 @@ fn keys_that_expire_together_share_a_write_and_a_replaced_one_stays() {
         versions.dedup();
         assert_eq!(versions.len(), 1);
         assert!(exists(&kv, "a/7").await);
+    });
+}
+
+#[test]
+fn a_counter_in_a_transaction_limits_the_orders_of_its_time() {
+    simulated(async |cluster| {
+        let (kv, _) = clients(cluster, &three_shards(cluster).await);
+        let order = async || {
+            let ordered = kv.transact(async |txn| {
+                txn.add("a/orders", 1)?;
+                txn.add_with_ttl("z/rate", 1, Ttl::from_seconds(10).unwrap(), Bounds::at_most(4))?;
+                Ok(txn.add("z/rate", 1)?)
+            });
+            let ordered = ordered.await.map_err(|error| error.out_of_bounds().cloned());
+            ordered.map(|done| done.numbers.into_values().collect::<Vec<i64>>())
+        };
+
+        assert_eq!(order().await, Ok(vec![1, 2]));
+        sleep(6 * SECOND).await;
+        assert_eq!(order().await, Ok(vec![2, 4]));
+        assert_eq!(order().await, Err(Some("z/rate".into())));
+        sleep(6 * SECOND).await;
+        assert_eq!(order().await, Ok(vec![3, 2]));
+    });
+}
+
+#[test]
+fn a_former_owner_does_not_renew_the_lease_of_the_next_one() {
+    simulated(async |cluster| {
+        let (kv, _) = clients(cluster, &three_shards(cluster).await);
+        put(&kv, "a".into(), 10).await;
+        put(&kv, "b".into(), 10).await;
+
+        sleep(6 * SECOND).await;
+        assert!(kv.renew_if("a".into(), "held".into(), None).await.unwrap());
+        assert!(!kv.renew_if("b".into(), "former".into(), None).await.unwrap());
+        sleep(6 * SECOND).await;
+        assert_eq!([exists(&kv, "a").await, exists(&kv, "b").await], [true, false]);
     });
 }
 
