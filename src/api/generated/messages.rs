@@ -4260,6 +4260,15 @@ pub struct InspectResponse {
     /// The writes that its 16 busiest leaders have accepted in the last seconds. Empty for nodes up to 0.9.0.
     #[prost(message, repeated, tag = "26")]
     pub writes: ::prost::alloc::vec::Vec<WrittenShards>,
+    /// The led shard whose expired keys have waited longest for their deletion. 0: none waits, or the node has 0.9.0 or earlier.
+    #[prost(uint64, tag = "27")]
+    pub expiry_overdue_shard: u64,
+    /// How long these keys have waited, in milliseconds.
+    #[prost(uint64, tag = "28")]
+    pub expiry_overdue_ms: u64,
+    /// The free disk space that an overdue merge of the engine's files needs, if the node lacks it.
+    #[prost(uint64, optional, tag = "29")]
+    pub merge_needs_bytes: ::core::option::Option<u64>,
 }
 /// The writes that have keys in the same shards. They are estimated from a sample.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -68,6 +68,10 @@ pub struct Inspection {
     pub copies: Vec<CopyProgress>,
     /// The writes that its busiest leaders have accepted in the last seconds. Empty for nodes up to 0.9.0.
     pub writes: Vec<WrittenShards>,
+    /// The led shard whose expired keys have waited longest for their deletion, and that time.
+    pub expiry_overdue: Option<(ShardId, Duration)>,
+    /// The free disk space that an overdue merge of the engine's files needs, if the node lacks it.
+    pub merge_needs_bytes: Option<u64>,
 }
 
 /// The writes that have keys in the same shards. They are estimated from a sample.

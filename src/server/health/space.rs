@@ -136,6 +136,11 @@ impl Space {
         self.reserve_bytes.max(self.overdue_merge_bytes.load(Ordering::Relaxed) + kept_bytes)
     }
 
+    /// The same, if an overdue merge needs more than the reserve and does not fit.
+    pub(crate) fn merge_needs_bytes(&self) -> Option<u64> {
+        Some(self.needed_bytes()).filter(|needed| *needed > self.reserve_bytes.max(self.free_bytes()))
+    }
+
     pub(crate) fn set_outlook(&self, outlook: Outlook) {
         *self.outlook.locked() = outlook;
     }

@@ -16,6 +16,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use quorate_base::types::ShardId;
 use quorate_base::types::node::Identity;
 use quorate_base::types::report::NodeReport;
 use quorate_cluster::node::replicas::cluster_clock::ClusterClock;
@@ -79,6 +80,8 @@ pub(crate) struct Diagnostics {
     pub(crate) conditions: Conditions,
     /// The last hour of all nodes, for the console.
     pub(crate) history: Mutex<History>,
+    /// The led shard whose expired keys have waited longest for their deletion, and that time.
+    pub(crate) expiry_overdue: Mutex<Option<(ShardId, Duration)>>,
     pub(crate) deletions: Deletions,
     pub(crate) audited_prefixes: AuditedPrefixes,
 }

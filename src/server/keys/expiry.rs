@@ -59,15 +59,19 @@ pub(crate) async fn run(node: HostCell, stop: CancellationToken) -> TaskResult {
         passed_on.locked().retain(|(since, _)| since.elapsed() < PASSED_ON_FOR);
 
         let mut before = std::mem::take(&mut shards);
+        let mut overdue = Vec::new();
         for replica in host.replicas.registry.shards_where(Replica::leads) {
             let Ok(term) = replica.group().leading() else { continue };
             let leadership = (replica.group().replica(), term);
-            shards.insert(
-                leadership,
-                LedShard::next(before.remove(&leadership), &node, replica, &passed_on).await?,
-            );
+            let id = replica.group().id().as_shard();
+            let shard = LedShard::next(before.remove(&leadership), &node, replica, &passed_on).await?;
+            overdue.extend(shard.overdue().map(|time| (id, time)));
+            shards.insert(leadership, shard);
         }
-        metrics::expiry_overdue(shards.values().map(LedShard::overdue).max().unwrap_or_default());
+
+        let longest = overdue.into_iter().max_by_key(|(_, time)| *time);
+        metrics::expiry_overdue(longest.map_or(Duration::ZERO, |(_, time)| time));
+        *host.diagnostics.expiry_overdue.locked() = longest;
     }
     Ok(())
 }
@@ -105,11 +109,9 @@ impl LedShard {
         })
     }
 
-    fn overdue(&self) -> Duration {
-        match self {
-            LedShard::Permanent(_) => Duration::ZERO,
-            LedShard::Expiring { overdue_ms, .. } => Duration::from_millis(overdue_ms.load(Relaxed)),
-        }
+    fn overdue(&self) -> Option<Duration> {
+        let LedShard::Expiring { overdue_ms, .. } = self else { return None };
+        Some(Duration::from_millis(overdue_ms.load(Relaxed))).filter(|time| !time.is_zero())
     }
 }
 

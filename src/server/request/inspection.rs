@@ -62,6 +62,8 @@ async fn inspect_here(host: &Host, shard: Option<ShardId>) -> Inspection {
     inspection.disk = host.disk.space.parts();
     inspection.refuses_puts = host.disk.space.disk_space() != DiskSpace::Enough;
     inspection.space_returns_in = host.disk.space.recovers_within();
+    inspection.merge_needs_bytes = host.disk.space.merge_needs_bytes();
+    inspection.expiry_overdue = *host.diagnostics.expiry_overdue.locked();
     inspection.history_held = replicas.iter().filter_map(history_held).max();
     inspection.sync_under_way = host.disk.wal.syncs().under_way;
     inspection.read_time = host.disk.engine.slow_read_time();

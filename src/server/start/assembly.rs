@@ -144,6 +144,7 @@ impl Assembly {
                 report,
                 conditions: Default::default(),
                 history: Default::default(),
+                expiry_overdue: Default::default(),
                 deletions: Default::default(),
                 audited_prefixes: self.audited_prefixes,
             },

@@ -64,6 +64,9 @@ pub fn inspection_out(inspection: Inspection) -> v1::InspectResponse {
         closed_readers: inspection.totals.closed_readers,
         copies: inspection.copies.into_iter().map(encode_copy).collect(),
         writes: inspection.writes.into_iter().map(encode_writes).collect(),
+        expiry_overdue_shard: inspection.expiry_overdue.map_or(0, |(shard, _)| shard.0),
+        expiry_overdue_ms: inspection.expiry_overdue.map_or(0, |(_, time)| time.as_millis() as u64),
+        merge_needs_bytes: inspection.merge_needs_bytes,
     }
 }
 
@@ -91,6 +94,11 @@ pub fn inspection_of(message: v1::InspectResponse) -> Result<Inspection> {
     inspection.budgets = message.budgets.into_iter().map(decode_budget).collect();
     inspection.copies = message.copies.into_iter().map(decode_copy).collect();
     inspection.writes = message.writes.into_iter().map(decode_writes).collect();
+    inspection.merge_needs_bytes = message.merge_needs_bytes;
+    if message.expiry_overdue_shard != 0 {
+        let overdue = Duration::from_millis(message.expiry_overdue_ms);
+        inspection.expiry_overdue = Some((ShardId(message.expiry_overdue_shard), overdue));
+    }
     Ok(inspection)
 }
 

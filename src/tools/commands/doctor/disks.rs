@@ -62,7 +62,14 @@ fn disk(seen: &Observations, node: NodeId) -> Option<Finding> {
             evidence += &source_of_versions(seen, node, inspection);
             next_step = "Overwritten and deleted values are kept for 10 minutes. Write fewer bytes, or enlarge the disk.".to_owned();
         }
-        if inspection.refuses_puts {
+        if let Some(needed) = inspection.merge_needs_bytes {
+            evidence += &format!(
+                " Its engine must merge its newest files, which needs {} of free space.",
+                bytes(needed)
+            );
+            next_step =
+                format!("Free {} on the disk, or enlarge it.", bytes(needed.saturating_sub(free_bytes)));
+        } else if inspection.refuses_puts {
             evidence += " Puts need more free space than the reserve of --free-space-reserve-bytes.";
             let has_foreign_files = foreign_bytes(&parts, report.used_bytes) > report.used_bytes / 2;
             next_step = match inspection.space_returns_in {

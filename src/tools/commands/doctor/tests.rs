@@ -498,3 +498,29 @@ fn a_leader_behind_a_cut_link_gets_a_way_out() {
     );
     assert!(after_cut(|round| round.close_node_port(2)).contains("No voter reaches all nodes"));
 }
+
+#[test]
+fn a_backlog_of_expired_keys_is_found_and_a_short_burst_is_not() {
+    let overdue =
+        |seconds| output(|round, _| round.on(2).expiry_overdue = Some((SHARD, Duration::from_secs(seconds))));
+    let expected = "\
+1. Expired keys of s1 are deleted up to 40 seconds late.
+   Its leader beta has not caught up, and reads still return these keys.
+   If this time grows, write keys with a time to live more slowly, as with `quorate import --rate`.
+";
+    assert_eq!([overdue(3), overdue(40)], [HEALTHY, expected]);
+}
+
+#[test]
+fn a_disk_without_room_for_a_merge_names_the_missing_space() {
+    let found = output(|round, _| {
+        round.measured(1).used_bytes = 600 * MIB;
+        round.on(1).disk = Some(DiskParts::default());
+        round.on(1).refuses_puts = true;
+        round.on(1).merge_needs_bytes = Some(500 * MIB);
+    });
+    let end = "Its engine must merge its newest files, which needs 500.00 MiB of free space.
+   Free 100.00 MiB on the disk, or enlarge it.
+";
+    assert!(found.starts_with("1. The disk of n1 is full") && found.ends_with(end), "{found}");
+}

@@ -1,5 +1,5 @@
-//! The rules for what an administrator should mend soon: clocks, certificates, tokens, a pause, versions, copies, engines and shards.
-//! Pure.
+//! The rules for what an administrator should mend soon: clocks, certificates, tokens, a pause, versions, copies, engines, shards and
+//! expired keys. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,6 +16,8 @@ use crate::commands::doctor::observations::Observations;
 /// Two intervals of daily backups.
 const BACKUP_AGE_MAX: Duration = Duration::from_secs(2 * 86_400);
 const STANDBY_BEHIND_MAX: Duration = Duration::from_secs(60);
+/// A burst of expiring keys is deleted sooner.
+const EXPIRY_OVERDUE_MAX: Duration = Duration::from_secs(10);
 /// Timestamps that are ahead advance a tenth more slowly than the clock.
 const CATCH_UP_FACTOR: u32 = 10;
 /// With fewer replicas on each node, further shards cost little.
@@ -27,6 +29,7 @@ pub(super) fn findings(seen: &Observations) -> Vec<Finding> {
     let of_nodes =
         seen.nodes().into_iter().flat_map(|node| [wrong_clock(seen, node), certificate(seen, node)]);
     let of_cluster = [
+        expiry_backlog(seen),
         shards_ahead(seen),
         tokens(seen),
         pause(seen),
@@ -62,6 +65,27 @@ fn wrong_clock(seen: &Observations, node: NodeId) -> Option<Finding> {
         evidence,
         next_step:
             "Synchronize it with NTP. Until then, the node uses the time of the others, and gets no leaders."
+                .to_owned(),
+    })
+}
+
+fn expiry_backlog(seen: &Observations) -> Option<Finding> {
+    let of_nodes = seen.inspections().into_iter().filter_map(|(node, it)| Some((node, it.expiry_overdue?)));
+    let (node, (shard, overdue)) = of_nodes.max_by_key(|(_, (_, overdue))| *overdue)?;
+    if overdue <= EXPIRY_OVERDUE_MAX {
+        return None;
+    }
+
+    Some(Finding {
+        kind: Kind::ExpiryBacklog,
+        nodes: vec![node],
+        summary: format!("Expired keys of {shard} are deleted up to {} late.", rough(overdue)),
+        evidence: format!(
+            "Its leader {} has not caught up, and reads still return these keys.",
+            seen.name(node)
+        ),
+        next_step:
+            "If this time grows, write keys with a time to live more slowly, as with `quorate import --rate`."
                 .to_owned(),
     })
 }
