@@ -225,6 +225,8 @@ paths:
           description: >-
             One JSON object in each line: an `Item`, or an object with the timestamp `resolved`, up to which all changes were
             sent. After 15 s without a line, the last `resolved` is repeated. The last line can be an `Error`.
+          headers:
+            Quorate-Cluster: { description: The id to send as `cluster` when the watch is continued., required: true, schema: { type: string } }
           content:
             application/x-ndjson: { schema: { type: string, format: binary } }
         "400": { $ref: "#/components/responses/400" }
@@ -299,7 +301,7 @@ components:
         description: "The keyspace of the keys. Default: none." }
     cluster:
       { name: cluster, in: query, schema: { type: string, pattern: "^[0-9a-f]{32}$" },
-        description: "The expected cluster id, as `quorate status` prints it. Default: not checked." }
+        description: "The expected cluster id, as in the header Quorate-Cluster of each successful answer. Default: not checked." }
     timeout_ms:
       { name: timeout_ms, in: query, schema: { type: integer, minimum: 1, maximum: 3600000 },
         description: "Time limit of the request. Default: 10,000. A watch ends after this time, by default never." }

@@ -153,6 +153,20 @@ async fn curl_uses_keys_and_bad_requests_change_nothing() {
     assert_eq!(keys.concat(), "0123456");
 
     check_fresh_cursor(&curl).await;
+    check_continued_watch(&curl).await;
+}
+
+/// A program must be able to tell lost history and another cluster from its own mistakes.
+async fn check_continued_watch(curl: &Curl) {
+    let answer = curl.command("keys/k/z").arg("--include").output().await.unwrap().stdout;
+    let answer = String::from_utf8(answer).unwrap();
+    let cluster = answer.lines().find_map(|line| line.strip_prefix("quorate-cluster: ")).unwrap();
+
+    let lost = curl.json(400, &format!("GET watch?prefix=k/&after=65536&cluster={cluster}"), &[], "").await;
+    assert_eq!(lost["history_lost"], true, "{lost}");
+    let mistyped = curl.json(400, "GET watch?prefx=k/", &[], "").await;
+    assert_eq!(mistyped["history_lost"], Json::Null, "{mistyped}");
+    curl.json(409, &format!("GET watch?prefix=k/&cluster={}", "1".repeat(32)), &[], "").await;
 }
 
 async fn check_fresh_cursor(curl: &Curl) {

@@ -137,12 +137,16 @@ pub(crate) fn serve_clients(
 pub(crate) fn serve_api(
     listener: TcpListener,
     grpc: &GrpcServer,
-    (allowed_hosts, grace): (Vec<String>, Duration),
+    identity: &IdentityCell,
+    options: &Options,
     listeners: &mut TaskSet,
 ) {
     let grpc = grpc.clone();
+    let identity = identity.clone();
+    let allowed_hosts = options.allowed_hosts.0.clone();
+    let grace = options.drain_timeout;
     listeners.spawn("api", move |token| async move {
-        Ok(grpc.serve_api(listener, allowed_hosts, Stop { token, grace }).await?)
+        Ok(grpc.serve_api(listener, identity, allowed_hosts, Stop { token, grace }).await?)
     });
 }
 

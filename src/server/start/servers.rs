@@ -71,7 +71,7 @@ impl Servers {
             .enter(|| serve_nodes(nodes, &grpc, identity, (readiness.watch(), grace), &mut listeners));
         serve_clients(clients, &grpc, (readiness.watch(), grace), &mut listeners);
         if let Some(api) = api {
-            serve_api(api, &grpc, (options.allowed_hosts.0.clone(), grace), &mut listeners);
+            serve_api(api, &grpc, identity, options, &mut listeners);
         }
         certificates::watch(tls.clone(), process.machine.clock.clone(), &mut listeners);
 

@@ -29,6 +29,7 @@ use tokio::net::TcpListener;
 use tokio::time::timeout;
 
 use quorate_api::error::{Error, Result};
+use quorate_api::wire::identity::IdentityCell;
 use quorate_api::wire::request::Service;
 use quorate_base::telemetry::metrics::Port;
 
@@ -53,6 +54,7 @@ struct Api {
     node: Arc<dyn Service>,
     budget: RequestBudget,
     hosts: AllowedHosts,
+    identity: IdentityCell,
 }
 
 impl GrpcServer {
@@ -60,6 +62,7 @@ impl GrpcServer {
     pub async fn serve_api(
         &self,
         listener: TcpListener,
+        identity: IdentityCell,
         allowed_hosts: Vec<String>,
         stop: Stop,
     ) -> Result<()> {
@@ -73,6 +76,7 @@ impl GrpcServer {
             node: self.service.clone(),
             budget: self.clients_budget.clone(),
             hosts: AllowedHosts::of_port(address.ip(), self.tls.is_some(), allowed_hosts),
+            identity,
         };
         let routes = browse::routes().fallback(respond).with_state(Arc::new(api));
         let limit = Limit::of_clients(Port::Api, self.client_connections_max, self.client_ports);
@@ -119,7 +123,15 @@ impl Api {
         let (head, _) = request.into_parts();
         let query = Query::parse(head.uri.query().unwrap_or_default())?;
         let (body, _held) = self.read(&head.headers, body, route.body_bytes_max()).await?;
-        route.answer(Call::new(&self.kv, caller, query, head.headers)?, body).await
+        let mut response = route.answer(Call::new(&self.kv, caller, query, head.headers)?, body).await?;
+
+        // Clients save it with versions and positions, which belong to one cluster.
+        if let Some(identity) = self.identity.get() {
+            let cluster =
+                identity.cluster.to_string().try_into().expect("hexadecimal digits are allowed in a header");
+            response.headers_mut().insert("quorate-cluster", cluster);
+        }
+        Ok(response)
     }
 
     /// Otherwise any web page could use the keys on the machine of its reader, or with the reader's certificate.
