@@ -685,6 +685,16 @@ async fn a_backup_can_be_restored_and_read() {
     assert_eq!(values(&restored), values(&cluster));
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_import_warns_of_a_unix_time_as_time_to_live() {
+    let cluster = Cluster::new();
+    for (ttl_s, warns) in [(86_400, false), (1_800_000_000, true)] {
+        let line = format!(r#"{{"key":"a","value":"1","ttl_s":{ttl_s}}}"#);
+        let result = run_with_stdin(&cluster, &["import", "-"], line.as_bytes()).await;
+        assert_eq!((result.code, result.err.contains("means 57 years")), (0, warns), "{}", result.err);
+    }
+}
+
 /// A cluster with two records, one of them of an etcd client, which has made 200 revisions.
 fn with_etcd() -> Cluster {
     let cluster = Cluster::new();
@@ -970,7 +980,8 @@ async fn a_leader_without_a_majority_is_an_outage_only_if_its_groups_do_not_answ
     let cluster = Cluster::new();
     // Nodes 2 and 3 are only unreachable from here: requests through node 1 succeed.
     cluster.state().down.extend([2, 3]);
-    assert_eq!(run_command(&cluster, &["status"]).await.code, 0);
+    let result = run_command(&cluster, &["status"]).await;
+    assert_eq!((result.code, result.err.matches("connection refused").count()), (0, 2), "{}", result.err);
 
     let outage = "no answer from n2, n3, which leaves placement, s1 without a majority";
     let refusal = Fault::Refuse(Error::unavailable("s1", "no majority of its nodes answers"));

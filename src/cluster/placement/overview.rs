@@ -133,7 +133,9 @@ impl OverviewSource<'_> {
         let (progress, step) = match shard.map(|shard| progress(operator, shard)) {
             Some(Progress::Next(step, _)) => ("next", step.to_string()),
             Some(Progress::Done) => ("done", "done".to_owned()),
-            Some(Progress::Stale) | None => ("stale", "none: the shard has changed".to_owned()),
+            Some(Progress::Stale) | None => {
+                ("stale", "cancel the operator, because the shard has changed".to_owned())
+            }
         };
         OperatorOverview {
             shard: operator.shard,

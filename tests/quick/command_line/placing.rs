@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate::types::ShardId;
 use quorate::types::node::Duty;
+use quorate::types::{ReplicaId, ShardId};
 use serde_json::{Value as Json, json};
 use tokio::process::Command;
 
@@ -463,7 +463,16 @@ async fn operators_are_listed_and_cancelled() {
     let result = run_command(&cluster, &["operator", "cancel", "s1"]).await;
     check(&result, 0, "canceled: s1: move r11 from n1 to n4\n", &[]);
     let result = run_command(&cluster, &["operator", "list", "-o", "json"]).await;
-    assert_eq!(result.json(), json!({ "paused": false, "operators": [] }));
+    assert_eq!(result.json(), json!({ "paused": false, "operators": [], "additions": [] }));
+
+    // A replica that `shard add-replica` is still filling.
+    cluster.state().placement.learners = vec![ReplicaId(12)];
+    let result = run_command(&cluster, &["operator", "list"]).await;
+    assert!(
+        result.out().contains("s1     requested  add a replica on n2  make it a voter"),
+        "{}",
+        result.out()
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -33,6 +33,8 @@ pub(crate) struct Placement {
     last_number: u64,
     /// Placement does nothing, for this reason.
     pub(crate) held: Option<String>,
+    /// Replicas that do not vote yet.
+    pub(crate) learners: Vec<ReplicaId>,
     /// Operators are cancelled instead of being carried out.
     pub(crate) gives_up: bool,
     /// Nodes that no longer have a replica of placement's group.
@@ -354,7 +356,7 @@ impl State {
             leader: leader.id,
             term: 3,
             led_for: Duration::from_secs(61),
-            learners: Vec::new(),
+            learners: self.placement.learners.clone(),
             lags: vec![(shard.replicas[1].id, 7)],
             size: Size { keys: 12, bytes: 2_048 },
             load: Load { operations: 34, bytes: 1_024 },

@@ -74,8 +74,9 @@ pub enum ChangeRefusal {
     #[error("{learner} on {node} is still being added")]
     Unfinished { learner: ReplicaId, node: NodeId },
     /// The node already has a replica of the group.
-    #[error("the node already has {}{replica}", if .replica.is_read_replica() { "the read replica " } else { "" })]
+    #[error("{node} already has the {}replica {replica}", if .replica.is_read_replica() { "read " } else { "" })]
     HasReplica {
+        node: NodeId,
         /// The existing replica.
         replica: ReplicaId,
     },
@@ -116,7 +117,7 @@ fn add(
     let replicas = membership.replicas();
     if let Some(existing) = replicas.iter().find(|replica| replica.node == node) {
         if voters.contains(&existing.id) || existing.id.is_read_replica() {
-            return Err(ChangeRefusal::HasReplica { replica: existing.id });
+            return Err(ChangeRefusal::HasReplica { node, replica: existing.id });
         }
         // An earlier attempt has already added this learner.
         return Ok(promote(voters, existing.id));
@@ -134,7 +135,7 @@ fn add(
 fn add_read_replica(membership: &Membership, node: NodeId) -> Result<NextStep, ChangeRefusal> {
     match membership.replicas().into_iter().find(|replica| replica.node == node) {
         Some(existing) if existing.id.is_read_replica() => Ok(NextStep::Done),
-        Some(existing) => Err(ChangeRefusal::HasReplica { replica: existing.id }),
+        Some(existing) => Err(ChangeRefusal::HasReplica { node, replica: existing.id }),
         None => Ok(NextStep::Create { node, kind: ReplicaKind::ReadReplica }),
     }
 }
@@ -216,7 +217,7 @@ mod tests {
         let table: &[Case] = &[
             (three, &[], add(4), create(4)),
             (three, &[14], add(4), promoted(14, &[1, 2, 3, 14])),
-            (three, &[], add(3), Err(ChangeRefusal::HasReplica { replica: ReplicaId(3) })),
+            (three, &[], add(3), Err(ChangeRefusal::HasReplica { node: NodeId(3), replica: ReplicaId(3) })),
             (three, &[14], add(5), Err(learner(14))),
             (three, &[14], promote(14), promoted(14, &[1, 2, 3, 14])),
             (three, &[], promote(3), Ok(NextStep::Done)),
@@ -245,9 +246,9 @@ mod tests {
         state.nodes.insert(reader, NodeId(4));
         let step = |change| next_step(&state, ReplicaId(1), change);
         let add_reader = |node| step(MembershipChange::AddReadReplica { node: NodeId(node) });
-        assert_eq!(step(add(4)), Err(ChangeRefusal::HasReplica { replica: reader }));
+        assert_eq!(step(add(4)), Err(ChangeRefusal::HasReplica { node: NodeId(4), replica: reader }));
         assert_eq!(step(add(5)), Ok(NextStep::Create { node: NodeId(5), kind: ReplicaKind::Voter }));
-        assert_eq!(add_reader(3), Err(ChangeRefusal::HasReplica { replica: ReplicaId(3) }));
+        assert_eq!(add_reader(3), Err(ChangeRefusal::HasReplica { node: NodeId(3), replica: ReplicaId(3) }));
         assert_eq!(add_reader(4), Ok(NextStep::Done));
         assert_eq!(add_reader(5), Ok(NextStep::Create { node: NodeId(5), kind: ReplicaKind::ReadReplica }));
     }

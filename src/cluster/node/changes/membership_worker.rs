@@ -338,7 +338,7 @@ pub(super) fn refused(group: GroupId, refusal: ChangeRefusal) -> Error {
         ChangeRefusal::Joint | ChangeRefusal::Unfinished { .. } | ChangeRefusal::Removed { .. } => {
             Error::unavailable(group, refusal)
         }
-        ChangeRefusal::HasReplica { .. } => Error::invalid("node", refusal.to_string()),
+        ChangeRefusal::HasReplica { .. } => Error::invalid("node", format!("{refusal} of {group}")),
         ChangeRefusal::LastVoter { .. } => Error::invalid("replica", refusal.to_string()),
     }
 }

@@ -204,7 +204,9 @@ fn print_status(
         context.environment.notify(format!("warning: {warning}"));
     }
     relayed.notify(context);
-    for (address, error) in &cluster.unreachable {
+    let is_silent_member =
+        |address: &str| cluster.silent.values().any(|(member, _)| member.client_address == address);
+    for (address, error) in cluster.unreachable.iter().filter(|(address, _)| !is_silent_member(address)) {
         context.environment.notify(format!("{address}: {error}"));
     }
     for (member, error) in cluster.silent.values() {
