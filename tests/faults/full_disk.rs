@@ -26,11 +26,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use disks::Disks;
 use quorate::backup::store::Store;
+use quorate::env::clock::Clock;
 use quorate::error::Error;
 use quorate::testkit::mix;
 use quorate::testkit::processes::{Nodes, Processes, ready_status};
-use quorate::types::RequestId;
 use quorate::types::request::{Mutation, ReadKind, Write, WriteAnswer, WriteKind};
+use quorate::types::{RequestId, Timestamp};
 use quorate::wire::request::{Call, Get, KeyRequest, KeyResponse, NodeStatus, Request, Response, Service};
 use serde_json::Value as Json;
 use support::workload::Workload;
@@ -285,6 +286,34 @@ async fn without_a_majority_with_free_space_writes_are_rejected_and_reads_and_de
         assert_eq!(get(&small_disks.rig.nodes[0], "refused").await, None);
     }
     wait_caught_up(&mut small_disks.rig).await;
+}
+
+/// With an entry that cannot commit, the next leader would serve no read.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_proposes_no_empty_entry_while_its_followers_have_full_disks() {
+    let sizes = [SMALL_DISK, &["--log-spare-segments=0"]].concat();
+    let Some(mut small_disks) = SmallDisks::with_nodes(3, support::FJALL, &sizes) else { return };
+    small_disks.start().await;
+    let nodes = small_disks.rig.nodes.clone();
+    put(&nodes, "kept").await.unwrap();
+
+    let leader = small_disks.rig.leader().await;
+    until("even deletes are refused", async || {
+        for step in [1, 2] {
+            small_disks.disks.fill((leader + step) % 3);
+        }
+        sleep(Duration::from_secs(2)).await;
+        write(&nodes, Mutation::Delete { key: Bytes::from_static(b"deleted") }).await.is_err()
+    })
+    .await;
+
+    // A read at a later timestamp than the last entry's needs an empty entry.
+    let before = support::shard(&node_status(&nodes[leader]).await).last_index;
+    let read = ReadKind::At(Timestamp::from_wall(Clock::system().wall_ms()));
+    let request = Request::Keys(KeyRequest::Get(Get { key: Bytes::from_static(b"kept"), read }));
+    let _answer = nodes[leader].call(call(request)).await;
+    assert_eq!(support::shard(&node_status(&nodes[leader]).await).last_index, before);
+    assert_eq!(get(&nodes[leader], "kept").await.as_deref(), Some("value"));
 }
 
 async fn three_disks_that_fill_at_once_lose_no_acknowledged_write(mut small_disks: SmallDisks) {

@@ -218,6 +218,17 @@ async fn the_library_uses_its_stream(program: &str, rig: &Rig) {
     assert!(!nginx.has_ended_stream());
 }
 
+/// A proxy answers a ping only after the data before it, and waits for a reader that pauses.
+async fn a_client_may_answer_pings_late(address: &str) {
+    let socket = TcpStream::connect(address).await.unwrap();
+    let (_sender, mut connection) = h2::client::handshake(socket).await.unwrap();
+    let second = Duration::from_secs(1);
+    assert!(timeout(second, &mut connection).await.is_err(), "the connection has ended");
+
+    sleep(30 * second).await;
+    assert!(timeout(second, &mut connection).await.is_err(), "the node has closed the connection");
+}
+
 async fn no_request_fails_when_nginx_ends_streams(program: &str, rig: &Rig) {
     // Enough for one request of each task, so that the stream ends while writes are in progress.
     let nginx = Nginx::for_grpc(program, &rig.processes, "16k").await;
@@ -238,6 +249,10 @@ async fn nginx_with_the_blocks_of_the_manual_passes_streams_keys_watches_and_tru
     no_request_fails_when_nginx_ends_streams(program, &rig).await;
     let nginx = Nginx::for_http(program, &rig.processes).await;
     odd_keys_arrive_unchanged(&nginx.address).await;
-    a_quiet_watch_delivers_a_change_and_stays_alive(&nginx.address).await;
+    let node = rig.processes.client_address(0);
+    tokio::join!(
+        a_quiet_watch_delivers_a_change_and_stays_alive(&nginx.address),
+        a_client_may_answer_pings_late(&node)
+    );
     no_stored_write_is_denied_when_a_node_is_killed(&nginx.address, &mut rig).await;
 }

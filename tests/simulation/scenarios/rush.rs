@@ -107,9 +107,11 @@ fn readers_of_the_hot_key_complete_during_a_rush() {
     }
 }
 
-/// Three keys that each buyer adds to, in any shards and any order.
-const HOT_KEYS: [[&str; 3]; 4] =
-    [["a/1", "a/2", "z/3"], ["a/1", "m/2", "z/3"], ["z/1", "a/2", "a/3"], ["m/1", "z/2", "a/3"]];
+/// Three keys that each buyer adds to, each in any of the three shards.
+fn all_hot_keys() -> impl Iterator<Item = [&'static str; 3]> {
+    const KEYS: [[&str; 3]; 3] = [["a/1", "m/1", "z/1"], ["a/2", "m/2", "z/2"], ["a/3", "m/3", "z/3"]];
+    (0..27).map(|layout| [KEYS[0][layout / 9], KEYS[1][layout / 3 % 3], KEYS[2][layout % 3]])
+}
 
 /// Returns the buyers, and a client for transactions.
 async fn begin_rush(cluster: &Cluster, keys: [&'static str; 3]) -> (JoinSet<()>, Kv) {
@@ -127,7 +129,7 @@ async fn begin_rush(cluster: &Cluster, keys: [&'static str; 3]) -> (JoinSet<()>,
 
 #[test]
 fn a_transaction_that_reads_hot_keys_has_its_true_result_in_few_runs_wherever_they_are() {
-    for keys in HOT_KEYS {
+    for keys in all_hot_keys() {
         simulated(async |cluster| {
             let (mut buyers, kv) = begin_rush(cluster, keys).await;
             for (read, changed, amount) in [
@@ -154,7 +156,7 @@ fn a_transaction_that_reads_hot_keys_has_its_true_result_in_few_runs_wherever_th
 
 #[test]
 fn a_transaction_that_only_reads_delays_writes_no_longer_than_it_runs() {
-    let keys = HOT_KEYS[0];
+    let keys = ["a/1", "a/2", "z/3"];
     simulated(async |cluster| {
         let (_buyers, kv) = begin_rush(cluster, keys).await;
         wait_for_additions(&kv, keys[0]).await;
