@@ -26,12 +26,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use disks::Disks;
 use quorate::backup::store::Store;
-use quorate::env::clock::Clock;
 use quorate::error::Error;
 use quorate::testkit::mix;
 use quorate::testkit::processes::{Nodes, Processes, ready_status};
+use quorate::types::RequestId;
 use quorate::types::request::{Mutation, ReadKind, Write, WriteAnswer, WriteKind};
-use quorate::types::{RequestId, Timestamp};
 use quorate::wire::request::{Call, Get, KeyRequest, KeyResponse, NodeStatus, Request, Response, Service};
 use serde_json::Value as Json;
 use support::workload::Workload;
@@ -293,9 +292,15 @@ async fn without_a_majority_with_free_space_writes_are_rejected_and_reads_and_de
 async fn a_leader_proposes_no_empty_entry_while_its_followers_have_full_disks() {
     let sizes = [SMALL_DISK, &["--log-spare-segments=0"]].concat();
     let Some(mut small_disks) = SmallDisks::with_nodes(3, support::FJALL, &sizes) else { return };
+    small_disks.rig.processes.use_faults_files();
     small_disks.start().await;
     let nodes = small_disks.rig.nodes.clone();
     put(&nodes, "kept").await.unwrap();
+    for _ in 0..4 {
+        write(&nodes, Mutation::Put { key: "replaced".into(), value: vec![7; 500_000].into() })
+            .await
+            .unwrap();
+    }
 
     let leader = small_disks.rig.leader().await;
     until("even deletes are refused", async || {
@@ -307,11 +312,12 @@ async fn a_leader_proposes_no_empty_entry_while_its_followers_have_full_disks() 
     })
     .await;
 
-    // A read at a later timestamp than the last entry's needs an empty entry.
+    // The replaced versions expire. Leaders look for such versions every 30 seconds.
     let before = support::shard(&node_status(&nodes[leader]).await).last_index;
-    let read = ReadKind::At(Timestamp::from_wall(Clock::system().wall_ms()));
-    let request = Request::Keys(KeyRequest::Get(Get { key: Bytes::from_static(b"kept"), read }));
-    let _answer = nodes[leader].call(call(request)).await;
+    for node in ALL {
+        fs::write(small_disks.rig.processes.faults_file(node), r#"{"clock_offset_ms": 660000}"#).unwrap();
+    }
+    sleep(Duration::from_secs(35)).await;
     assert_eq!(support::shard(&node_status(&nodes[leader]).await).last_index, before);
     assert_eq!(get(&nodes[leader], "kept").await.as_deref(), Some("value"));
 }
