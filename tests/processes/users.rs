@@ -428,6 +428,44 @@ async fn rights_are_enforced_by_every_node_and_without_placement() {
     }
 }
 
+/// The result of a put with a certificate that has no user, once the node has decided about it.
+fn put_without_user(dir: &Path, rig: &Rig) -> String {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
+    command.args(["put", "a", "1", "--tls-dir", "certs/orders", "--timeout", "2m", "--endpoints"]);
+    text(&command.arg(rig.processes.client_address(0)).current_dir(dir).output().unwrap())
+}
+
+fn restart_requiring_users(dir: &Path, rig: &mut Rig) {
+    for node in 0..3 {
+        let tls_dir = dir.join(format!("certs/n{}", node + 1)).display().to_string();
+        rig.processes.set_arguments(node, &["--tls-dir", &tls_dir, "--require-users"]);
+    }
+    rig.processes.start_all().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn require_users_closes_a_new_cluster_from_the_start_and_leaves_an_existing_one_open() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let mut rig = start(dir).await;
+    rig.processes.kill_all().unwrap();
+    restart_requiring_users(dir, &mut rig);
+    rig.ready(&[0, 1, 2]).await;
+    assert!(as_root(dir, &rig, &["user", "list"]).contains("certified"));
+
+    rig.processes.kill_all().unwrap();
+    for node in 0..3 {
+        rig.processes.wipe(node).unwrap();
+    }
+    restart_requiring_users(dir, &mut rig);
+    let first_answer = put_without_user(dir, &rig);
+    assert!(first_answer.contains("belongs to no user"), "{first_answer}");
+
+    // The first change of the users must not open it.
+    as_root(dir, &rig, &["role", "set", "orders", "--prefix", "orders/", "--read"]);
+    assert!(!as_root(dir, &rig, &["user", "list"]).contains("certified"));
+}
+
 async fn wait_until(is_so: impl Fn() -> bool, within: Duration) {
     let begun = Instant::now();
     while !is_so() {

@@ -553,6 +553,7 @@ impl Machine {
         )?;
         let failing = fails(node);
         Ok(Assembly {
+            requires_users: false,
             audited_prefixes: Default::default(),
             round_trips: None,
             identity: Identity { cluster: CLUSTER, node: self.id, incarnation: member.incarnation },

@@ -52,6 +52,8 @@ pub struct Assembly {
     /// The node's labels for placement rules.
     pub labels: Labels,
     pub role: Role,
+    /// Whether a new cluster refuses certificates without a user.
+    pub requires_users: bool,
     pub audited_prefixes: AuditedPrefixes,
     /// Whether the node is ready.
     pub readiness: Readiness,
@@ -66,7 +68,7 @@ impl Assembly {
         let space = Arc::new(self.space);
         let base = Base::open(self.boot, self.identity, self.members, space, tasks).await?;
         let disk_full_in = base.watch_disk(tasks);
-        let placement = base.start_placement(tasks);
+        let placement = base.start_placement(self.requires_users, tasks);
         let (latest, report) = watch::channel(None);
         let fitness = base.watch_fitness(self.readiness.clone(), report.clone(), tasks);
         let ShardChanges { changes, merges, steps } = base.start_shard_changes(&placement, &fitness, tasks);

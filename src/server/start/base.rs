@@ -132,7 +132,7 @@ impl Base {
         disk_full_in
     }
 
-    pub(super) fn start_placement(&self, tasks: &mut TaskSet) -> PlacementClient {
+    pub(super) fn start_placement(&self, requires_users: bool, tasks: &mut TaskSet) -> PlacementClient {
         let observed = ObservedCluster::new(self.clock.clone());
         let placement = PlacementClient::new(
             self.identity,
@@ -140,6 +140,7 @@ impl Base {
             Arc::clone(&self.stores.registry),
             Arc::clone(&self.channel),
             (observed.clone(), self.nodes()),
+            requires_users.then(|| Arc::clone(&self.access)),
         );
         let watched = (observed.clone(), placement.clone());
         tasks.spawn("starting nodes", |stop| starting::watch(watched, Arc::clone(&self.channel), stop));

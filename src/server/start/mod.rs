@@ -160,6 +160,7 @@ async fn open_node(
         selfcheck: selfcheck_options(options, &process.sizes),
         labels: options.labels.0.clone(),
         role: options.role,
+        requires_users: options.require_users,
         audited_prefixes: options.audit_writes.clone(),
         readiness: servers.readiness.clone(),
         processors: Box::new(move || processors.measure()),

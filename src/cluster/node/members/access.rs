@@ -109,7 +109,8 @@ impl Access {
         self.is_known() || !self.is_required.load(Ordering::Relaxed)
     }
 
-    fn is_known(&self) -> bool {
+    /// Whether this node has ever received a table that it can use.
+    pub fn is_known(&self) -> bool {
         self.known().is_some()
     }
 

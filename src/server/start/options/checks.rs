@@ -58,6 +58,7 @@ impl Options {
             (Some(dir), ..) => dir.clone(),
             (None, Some(name), _) => return rejected("tls_name", name, needs_dir),
             (None, _, Some(dir)) => return rejected("external_tls_dir", dir.display(), needs_dir),
+            (None, None, None) if self.require_users => return rejected("require_users", true, needs_dir),
             (None, None, None) => return Ok(None),
         };
 

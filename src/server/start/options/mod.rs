@@ -191,6 +191,10 @@ options! {
         /// client certificates, as external ones, which need a user
         external_tls_dir: Option<PathBuf> = None, "DIR";
 
+        /// Let a new cluster refuse certificates without a user from its first request on, as after `quorate user delete
+        /// certified`. Give it to all initial nodes. It does not change a cluster that exists
+        require_users: bool = false, "BOOL";
+
         /// Allow listen addresses other than loopback without TLS, although everyone can then read and write
         insecure: bool = false, "BOOL";
     }

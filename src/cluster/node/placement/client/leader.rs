@@ -23,6 +23,7 @@ use quorate_base::types::shard::{ShardDescriptor, Size};
 use quorate_base::types::standby;
 use quorate_base::types::{GroupId, NodeId, ShardId};
 
+use crate::node::members::access::Access;
 use crate::node::placement::client::PlacementClient;
 use crate::placement::{PlacementAnswer, PlacementCommand, PlacementState, access, read_only};
 use crate::raft::Group;
@@ -34,7 +35,7 @@ impl PlacementClient {
         expected: u64,
         changes: Vec<AccessChange>,
     ) -> Result<PlacementAnswer> {
-        let (_, state) = self.led().await?;
+        let (_, state) = self.led_with_users().await?;
         if state.access().number != expected {
             return Ok(PlacementAnswer::Outdated);
         }
@@ -74,7 +75,7 @@ impl PlacementClient {
     /// Records a report if this node leads the placement group, and returns what has changed since the last
     /// one. Known shards are not proposed again.
     pub async fn report_here(&self, report: &Report) -> Result<ReportReply> {
-        let (mut term, mut state) = self.led().await?;
+        let (mut term, mut state) = self.led_with_users().await?;
         let node = report.node.node;
         if let Some(removed) = state.removed_member(node) {
             let members = vec![removed.clone()];
@@ -196,7 +197,7 @@ impl PlacementClient {
 
     /// The users and roles, if this node leads the placement group.
     async fn access_here(&self) -> Result<Box<AccessOverview>> {
-        let (term, state) = self.led().await?;
+        let (term, state) = self.led_with_users().await?;
         let pending =
             self.shared.observed.show(term, &state, |shown, _| access::pending(&state, shown.observed));
         let (number, table) = (state.access().number, decode_table(state.access())?);
@@ -213,6 +214,22 @@ impl PlacementClient {
         let reader = self.shared.registry.placement();
         let reader = reader.ok_or_else(|| not_leader(None))?;
         Ok((term, reader.state()))
+    }
+
+    /// Like [`PlacementClient::led`], for answers that show or change the users. With `--require-users`, it first lets a new
+    /// cluster refuse certificates without a user. Nodes admit no user before such an answer, so none is admitted in between.
+    ///
+    /// The initial state cannot say this, since it would differ between replicas whose nodes have different options.
+    async fn led_with_users(&self) -> Result<(u64, Arc<PlacementState>)> {
+        let (term, state) = self.led().await?;
+        // In a cluster that exists, this node has received and saved the table, even an empty one.
+        let is_new = |received: &Arc<Access>| state.access().number == 0 && !received.is_known();
+        if !self.shared.required_users.as_ref().is_some_and(is_new) {
+            return Ok((term, state));
+        }
+
+        self.propose_here(access::command(vec![AccessChange::AcceptCertified(false)], &state)?).await?;
+        self.led().await
     }
 
     /// This node's replica of the group. Without one, another node leads. That is not [`Error::NotFound`],
@@ -280,7 +297,7 @@ mod tests {
         let me = Identity { cluster: ClusterId([1; 16]), node: NodeId(1), incarnation: Incarnation([1; 16]) };
         let others = (ObservedCluster::new(Clock::manual(0)), Arc::new(Vec::new) as Nodes);
         let (registry, channel) = (Arc::default(), Arc::new(NoNetwork));
-        let placement = PlacementClient::new(me, vec![me.node], registry, channel, others);
+        let placement = PlacementClient::new(me, vec![me.node], registry, channel, others, None);
         let change = placement.propose_here(PlacementCommand::AllocateIds { count: 1 });
         let query = OverviewQuery { shards: false };
         let asked =

@@ -23,6 +23,7 @@ use quorate_base::types::placement::ReportReply;
 use quorate_base::types::report::Report;
 use quorate_base::types::{GroupId, NodeId, ShardId};
 
+use crate::node::members::access::Access;
 use crate::node::members::member_list::Nodes;
 use crate::node::placement::client::leader_cache::LeaderCache;
 use crate::node::placement::observed::ObservedCluster;
@@ -48,6 +49,8 @@ struct Shared {
     channel: Arc<dyn Channel>,
     observed: ObservedCluster,
     nodes: Nodes,
+    /// The users that this node has received; only with `--require-users`.
+    required_users: Option<Arc<Access>>,
     /// Never held during an await.
     leader_cache: Mutex<LeaderCache>,
 }
@@ -61,9 +64,12 @@ impl PlacementClient {
         registry: Arc<Registry>,
         channel: Arc<dyn Channel>,
         (observed, nodes): (ObservedCluster, Nodes),
+        required_users: Option<Arc<Access>>,
     ) -> PlacementClient {
         let leader_cache = Mutex::new(LeaderCache::new(hosts, me.node));
-        PlacementClient { shared: Arc::new(Shared { me, registry, channel, observed, nodes, leader_cache }) }
+        PlacementClient {
+            shared: Arc::new(Shared { me, registry, channel, observed, nodes, required_users, leader_cache }),
+        }
     }
 
     /// Allocates `count` consecutive ids and returns the first one. Ids are never assigned twice, but a lost
