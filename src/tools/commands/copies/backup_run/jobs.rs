@@ -38,6 +38,9 @@ use crate::commands::copies::{backup_create, backup_prune};
 
 /// The pause after a failure.
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
+/// Helm creates the user only after all pods have started. For so long, a certificate without a user is no failure.
+const USER_WAIT_MAX: Duration = Duration::from_secs(300);
+const USER_PAUSE: Duration = Duration::from_secs(5);
 /// The same failure is printed again after this time.
 const REPORT_INTERVAL: Duration = Duration::from_secs(3_600);
 /// A backup is late by a random time up to this, so that the later one of two runs finds it done.
@@ -449,11 +452,13 @@ struct Reporter<'a> {
     job: &'static str,
     context: &'a Context,
     last: Option<(Failure, Instant)>,
+    began: Instant,
+    waits_for_user: bool,
 }
 
 impl<'a> Reporter<'a> {
     fn new(job: &'static str, context: &'a Context) -> Reporter<'a> {
-        Reporter { job, context, last: None }
+        Reporter { job, context, last: None, began: Instant::now(), waits_for_user: false }
     }
 
     /// The time until the next round.
@@ -462,6 +467,14 @@ impl<'a> Reporter<'a> {
             Ok(pause) => {
                 self.last = None;
                 return pause;
+            }
+            Err(failure) if lacks_user(&failure) && self.began.elapsed() < USER_WAIT_MAX => {
+                if !std::mem::replace(&mut self.waits_for_user, true) {
+                    self.context
+                        .environment
+                        .notify(format!("the {} waits until this certificate has a user", self.job));
+                }
+                return USER_PAUSE;
             }
             Err(failure) => failure.with_context(format!("the {} has failed and will be repeated", self.job)),
         };
@@ -475,6 +488,11 @@ impl<'a> Reporter<'a> {
         }
         RETRY_PAUSE
     }
+}
+
+fn lacks_user(failure: &Failure) -> bool {
+    failure.kind == "UNAUTHENTICATED"
+        && failure.message.as_ref().is_some_and(|text| text.contains("belongs to no user"))
 }
 
 fn spread(interval: Duration) -> Duration {
