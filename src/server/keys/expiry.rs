@@ -34,8 +34,10 @@ const TICK: Duration = Duration::from_millis(500);
 const COUNTED_MAX: Duration = Duration::from_secs(1);
 /// Time counts if a majority has answered within this time.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
-/// Keys of a shard that are deleted at once. With more, other writes would wait long behind them.
-const ROUND_KEYS_MAX: usize = 8_000;
+/// The keys of a shard that are deleted at once. With more, other writes and the next round would wait long behind them.
+const ROUND_BYTES_MAX: usize = 8_000 * KEY_BYTES_MIN;
+/// A shorter key counts as so many bytes.
+const KEY_BYTES_MIN: usize = 64;
 /// The keys of one write. It has each of them twice.
 const WRITE_KEYS_MAX: usize = 500;
 const WRITE_KEY_BYTES_MAX: usize = 64 * 1024;
@@ -183,7 +185,7 @@ async fn expire(node: HostCell, mut count: ShardCount, mut seen: Option<u64>) ->
         };
         match (deleted.await, seen) {
             (Ok(_), Some(seen)) if count.expiries.is_empty() => return seen,
-            (Ok(deleted), _) if deleted > ROUND_KEYS_MAX / 2 => continue,
+            (Ok(deleted_bytes), _) if deleted_bytes > ROUND_BYTES_MAX / 2 => continue,
             (Ok(_), _) => {}
             (Err(error), _) => {
                 debug!(group = %replica.group().id(), %error, "expired keys not deleted; this is repeated")
@@ -208,12 +210,11 @@ async fn new_versions(replica: &Replica, seen: Option<u64>) -> Result<(Vec<(NewV
     Ok((all.into_iter().map(with_age).collect(), added))
 }
 
-/// Returns the number of versions that are gone.
+/// Returns the counted bytes of the keys whose version is gone.
 async fn delete_due(host: &Host, replica: &Replica, expiries: &mut Expiries) -> Result<usize> {
     // Keys that cannot be deleted yet would fill every round.
     let is_stuck = replica.stuck_keys();
-    let mut due: Vec<DueKey> =
-        expiries.due().filter(|(key, _)| !is_stuck(key)).take(ROUND_KEYS_MAX).collect();
+    let mut due = take_round(expiries.due().filter(|(key, _)| !is_stuck(key)));
     if due.is_empty() {
         return Ok(0);
     }
@@ -225,11 +226,24 @@ async fn delete_due(host: &Host, replica: &Replica, expiries: &mut Expiries) -> 
     let writes = into_writes(&replica.reader().row(), due);
     let gone = join_all(writes.into_iter().map(|keys| delete_all(host, replica, keys, must_read))).await;
     gone.iter().flatten().for_each(|key| expiries.forget(key));
-    Ok(gone.iter().map(Vec::len).sum())
+    Ok(gone.iter().flatten().map(counted_bytes).sum())
 }
 
 /// A key, and the version whose time is over.
 type DueKey = (Key, Timestamp);
+
+fn counted_bytes(key: &Key) -> usize {
+    key.len().max(KEY_BYTES_MIN)
+}
+
+fn take_round(due: impl Iterator<Item = DueKey>) -> Vec<DueKey> {
+    let mut bytes = 0;
+    let fits = |(key, _): &DueKey| {
+        bytes += counted_bytes(key);
+        bytes <= ROUND_BYTES_MAX
+    };
+    due.take_while(fits).collect()
+}
 
 /// A key with an intent gets a write of its own, so that the others do not wait for it.
 fn into_writes(row: &Row, due: Vec<DueKey>) -> Vec<Vec<DueKey>> {
@@ -284,4 +298,15 @@ async fn delete(host: &Host, replica: &Replica, keys: &[DueKey]) -> Result<Write
 
     host.check_space(replica, &write)?;
     Ok(replica.write(&write, None, None).await?.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_round_has_fewer_keys_if_they_are_long() {
+        let keys_of = |bytes| take_round(std::iter::repeat((vec![b'k'; bytes].into(), Timestamp(1)))).len();
+        assert_eq!([10, 64, 2_048].map(keys_of), [8_000, 8_000, 250]);
+    }
 }
