@@ -92,7 +92,9 @@ impl<R: Read> Objects<R> {
         loop {
             self.place = match (self.source.fill_buf()?.first().copied(), self.place) {
                 (None, Place::Outside) => return Ok(None),
-                (None, _) => return Err(self.invalid("the array has no closing ]; is the file complete?")),
+                (None, _) => {
+                    return Err(self.invalid("the array has no closing ], so the file may be incomplete"));
+                }
                 (Some(b'{'), Place::Outside | Place::BeforeElement) => return Ok(Some(skipped_bytes)),
                 (Some(byte), place) if SKIPPED.contains(&byte) => place,
                 (Some(b'['), Place::Outside) | (Some(b','), Place::AfterElement) => Place::BeforeElement,
@@ -120,7 +122,7 @@ impl<R: Read> Objects<R> {
             if self.buffer.len() > LINE_BYTES_MAX {
                 return Err(self.invalid(&format!("it has more than {LINE_BYTES_MAX} bytes")));
             } else if length == 0 {
-                return Err(self.invalid("it has no closing }; is the file complete?"));
+                return Err(self.invalid("it has no closing }, so the file may be incomplete"));
             } else if end.is_some() {
                 return Ok(());
             }
