@@ -1,517 +1,321 @@
-//! The four jobs of `backup run`: full backups, incremental ones, deletions and proofs.
-//!
-//! They run side by side in one task, because each can take longer than the interval of incremental backups. A job never ends.
-//! Each of its rounds looks at the place, does what is due, and returns the time of the next round.
+//! The task of `backup run`. It owns the state of all jobs: it begins the rounds that `agenda.rs` selects, and handles the results
+//! of their `steps.rs`. Each round begins with a look at the place.
 
-use std::cell::{Cell, RefCell};
 use std::ops::RangeInclusive;
-use std::rc::Rc;
 use std::time::Duration;
 
-use serde_json::json;
-use tokio::sync::{Notify, Semaphore, watch};
-use tokio::time::{Instant, sleep, timeout};
+use futures::future::{LocalBoxFuture, OptionFuture};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use tokio::time::{Instant, sleep_until};
 
-use quorate_base::env::clock::Clock;
 use quorate_base::env::rng::Randomness;
-use quorate_base::env::tasks::offload;
-use quorate_base::types::{ClusterId, KeyRange};
-use quorate_client::Snapshots;
+use quorate_base::types::ClusterId;
 
-use crate::backup::catalog::Folder;
-use crate::backup::choice::{Wanted, WantedKeys};
-use crate::backup::inventory::{Depth, Inventory};
-use crate::backup::proof::{ATTEMPT, PROOF, Proof};
-use crate::backup::schedule::{Retention, Stock};
-use crate::backup::store::Store;
-use crate::backup::{catalog, choice, running};
-use crate::commands::common::context::Context;
+use crate::backup::inventory::Depth;
+use crate::backup::proof::Proof;
 use crate::commands::common::failure::Failure;
-use crate::commands::common::render::counted;
-use crate::commands::copies::backup_common::open_store;
-use crate::commands::copies::backup_create::{Created, Kind, NOT_CONTINUED, Order};
-use crate::commands::copies::backup_prune::Deletion;
-use crate::commands::copies::backup_run::metrics::{Metrics, Values};
+use crate::commands::copies::backup_create::{Created, Kind};
+use crate::commands::copies::backup_prune;
+use crate::commands::copies::backup_run::agenda::{Agenda, Job};
 use crate::commands::copies::backup_run::prove::WRONG_BACKUP;
-use crate::commands::copies::backup_run::{RunArgs, node, prove};
-use crate::commands::copies::{backup_create, backup_prune};
+use crate::commands::copies::backup_run::reporter::Reporter;
+use crate::commands::copies::backup_run::steps::{
+    BackupEnd, LastBackup, ProofChoice, RETRY_PAUSE, Seen, Steps,
+};
 
-/// The pause after a failure.
-const RETRY_PAUSE: Duration = Duration::from_secs(30);
-/// Helm creates the user only after all pods have started. For so long, a certificate without a user is no failure.
-const USER_WAIT_MAX: Duration = Duration::from_secs(300);
-const USER_PAUSE: Duration = Duration::from_secs(5);
-/// The same failure is printed again after this time.
-const REPORT_INTERVAL: Duration = Duration::from_secs(3_600);
 /// A backup is late by a random time up to this, so that the later one of two runs finds it done.
 const SPREAD_MAX: Duration = Duration::from_secs(5);
 /// The interval at which the files of the newest chain are listed, and a deletion that has failed is repeated.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3_600);
-/// The interval of looks at a folder of a proof that another process uses.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 
-pub(super) struct Jobs<'a> {
-    args: &'a RunArgs,
-    context: &'a Context,
-    metrics: &'a Metrics,
-    inventory: Inventory,
-    /// The proof that the last look has found. It is not read again.
-    proof: RefCell<Option<Proof>>,
-    /// The last warning about backups that cannot be used. It is not repeated.
-    warning: RefCell<Option<String>>,
-    /// Whether the last backup has lacked the users. The warning is not repeated.
-    lacked_users: Cell<bool>,
-    /// The same for their passwords.
-    lacked_passwords: Cell<bool>,
-    /// When the storage has last refused a deletion.
-    refused_at: Cell<Option<Instant>>,
-    /// One permit: for the job that may copy all keys.
-    full_copy: Semaphore,
-    /// The name of the last backup that this run has made, and whether it is a full one.
-    made: watch::Sender<(String, bool)>,
-    /// The backups that a proof is reading.
-    proving: RefCell<Option<RangeInclusive<String>>>,
-    /// A proof has found the chain wrong, so the next backup must begin a new one.
-    is_chain_wrong: Cell<bool>,
-    needs_new_chain: Notify,
-    /// The cluster of the last look.
-    cluster: Cell<Option<ClusterId>>,
+/// The result of a step.
+enum Progress {
+    Looked(Seen),
+    BackedUp(BackupEnd),
+    /// Whether a look at the recent backups has found some to delete.
+    SuspectsDeletable(bool),
+    /// All backups were listed for a deletion.
+    ListedAll(Seen),
+    Deleted(Result<(), Failure>),
+    ChoseProof(ProofChoice),
+    /// With the time until the next proof.
+    Proved(Duration),
 }
 
-/// What a look has found.
-struct Seen {
-    store: Store,
-    stock: Rc<Stock>,
-    /// The newest proof.
+pub(super) struct Jobs<'a> {
+    steps: &'a Steps<'a>,
+    /// At most one for each job.
+    in_flight: FuturesUnordered<LocalBoxFuture<'a, (Job, Result<Progress, Failure>)>>,
+    agenda: Agenda,
+    reporter: Reporter<'a>,
+    began: Instant,
+    warnings: Warnings,
+    /// The cluster of the last look.
+    cluster: Option<ClusterId>,
+    /// The newest proof at the last look.
     proof: Option<Proof>,
+    last_backup: Option<LastBackup>,
+    /// The backups that a proof is reading.
+    proving: Option<RangeInclusive<String>>,
+    proof_began: Instant,
+    chain_checked_at: Instant,
+    /// When the storage has last refused a deletion.
+    refused_at: Option<Instant>,
+}
+
+/// What was last printed, so that it is not repeated.
+#[derive(Default)]
+struct Warnings {
+    unusable_backups: Option<String>,
+    lacked_users: bool,
+    lacked_passwords: bool,
 }
 
 impl<'a> Jobs<'a> {
-    pub(super) fn new(args: &'a RunArgs, metrics: &'a Metrics, context: &'a Context) -> Jobs<'a> {
+    pub(super) fn new(steps: &'a Steps<'a>) -> Jobs<'a> {
+        let now = Instant::now();
         Jobs {
-            lacked_users: Cell::new(false),
-            lacked_passwords: Cell::new(false),
-            args,
-            context,
-            metrics,
-            inventory: Inventory::default(),
-            proof: RefCell::default(),
-            warning: RefCell::default(),
-            refused_at: Cell::new(None),
-            full_copy: Semaphore::new(1),
-            made: watch::Sender::default(),
-            proving: RefCell::default(),
-            is_chain_wrong: Cell::new(false),
-            needs_new_chain: Notify::new(),
-            cluster: Cell::new(None),
+            steps,
+            in_flight: FuturesUnordered::new(),
+            agenda: Agenda::new(steps.args.changes_interval().is_some(), steps.args.prove.0.is_some()),
+            reporter: Reporter::new(steps.context),
+            began: now,
+            warnings: Warnings::default(),
+            cluster: None,
+            proof: None,
+            last_backup: None,
+            proving: None,
+            proof_began: now,
+            chain_checked_at: now,
+            refused_at: None,
         }
     }
 
     /// Never returns.
-    pub(super) async fn run(&self) {
-        tokio::join!(
-            self.full_backups(),
-            self.incremental_backups(),
-            self.deletions(),
-            self.proofs(),
-            self.sweep()
-        );
-    }
-
-    async fn full_backups(&self) {
-        let mut reporter = Reporter::new("full backup", self.context);
+    pub(super) async fn run(mut self) {
         loop {
-            let pause = reporter.pause_after(self.maybe_back_up_all().await);
-            let _ = timeout(pause + spread(self.args.every), self.needs_new_chain.notified()).await;
-        }
-    }
-
-    async fn maybe_back_up_all(&self) -> Result<Duration, Failure> {
-        let (every, _permit) = (self.args.every, self.full_copy.acquire().await);
-        let Seen { store, stock, .. } = self.look(Depth::Recent).await?;
-        let folders = stock.folders();
-        // At the start, and not only when a backup is due.
-        backup_create::check_encryption(&store, &folders, &KeyRange::ALL, self.args.encryption.unencrypted)
-            .await?;
-        let wait = stock.until_full(every);
-        if !wait.is_zero() && !self.is_chain_wrong.get() && !stock.is_chain_broken() {
-            return Ok(wait);
-        }
-        let now_ms = Clock::system().wall_ms();
-        if let Some(other) = running::full_copy_of(&store, &folders, &KeyRange::ALL, now_ms).await? {
-            self.context
-                .environment
-                .notify(format!("waiting for the full backup {other}, which runs or was just stopped"));
-            return Ok(RETRY_PAUSE.min(every));
-        }
-        self.back_up(&store, folders, Kind::Full, !stock.accepts_incomplete(every), every).await
-    }
-
-    async fn incremental_backups(&self) {
-        let Some(interval) = self.args.changes_every.0.filter(|interval| *interval < self.args.every) else {
-            return;
-        };
-        let mut reporter = Reporter::new("incremental backup", self.context);
-        loop {
-            sleep(reporter.pause_after(self.maybe_back_up_changes(interval).await) + spread(interval)).await;
-        }
-    }
-
-    async fn maybe_back_up_changes(&self, interval: Duration) -> Result<Duration, Failure> {
-        let (Seen { store, stock, .. }, soon) = (self.look(Depth::Recent).await?, RETRY_PAUSE.min(interval));
-        if stock.is_chain_broken() {
-            self.needs_new_chain.notify_one();
-        }
-        let wait = stock.until_changes(interval).unwrap_or(soon);
-        if !wait.is_zero() {
-            return Ok(wait);
-        }
-        let permit = self.full_copy.try_acquire();
-        let kind = if permit.is_ok() { Kind::ChangesOrFull } else { Kind::Changes };
-        match self.back_up(&store, stock.folders(), kind, true, interval).await {
-            // The full backup that runs will be continued.
-            Err(failure) if failure.kind == NOT_CONTINUED => Ok(soon),
-            // See [`Stock::until_changes`].
-            Ok(_) if self.made.borrow().1 => Ok(soon),
-            result => result,
-        }
-    }
-
-    /// Returns the time until the next backup of this interval.
-    async fn back_up(
-        &self,
-        store: &Store,
-        listed: Vec<Folder>,
-        kind: Kind,
-        must_be_complete: bool,
-        interval: Duration,
-    ) -> Result<Duration, Failure> {
-        let RunArgs { rate, encryption, .. } = self.args;
-        let order = Order {
-            range: KeyRange::ALL,
-            kind,
-            rate: *rate,
-            must_be_complete,
-            is_clear_text_wanted: encryption.unencrypted,
-            is_quiet: true,
-            listed: Some(listed),
-        };
-        let created = backup_create::create(store, &order, self.context).await?;
-        self.print(|| created.print(self.context));
-        for (lacked, warning) in [
-            (&self.lacked_users, created.users_warning.clone()),
-            (&self.lacked_passwords, created.passwords_warning()),
-        ] {
-            let has_warned = lacked.replace(warning.is_some());
-            if let Some(warning) = warning.filter(|_| !has_warned) {
-                self.context.environment.notify(warning);
-            }
-        }
-
-        created.check_complete()?;
-        let Created { name, manifest, took, .. } = created;
-        let (backup_ms, bytes) = (manifest.timestamp.wall_ms(), manifest.bytes());
-        self.publish(|values| {
-            // Incremental backups go on during a full one, and are newer.
-            if backup_ms >= values.backup_ms {
-                (values.backup_ms, values.bytes, values.took) = (backup_ms, bytes, took);
-            }
-        });
-        let is_full = manifest.changes_since().is_none();
-        self.is_chain_wrong.set(self.is_chain_wrong.get() && !is_full);
-        self.made.send_replace((name, is_full));
-        Ok(interval.saturating_sub(took))
-    }
-
-    async fn deletions(&self) {
-        let (mut reporter, mut made) = (Reporter::new("deletion", self.context), self.made.subscribe());
-        let mut checked_at = Instant::now();
-        loop {
-            let mut depth = Depth::Recent;
-            if checked_at.elapsed() >= CHECK_INTERVAL {
-                (depth, checked_at) = (Depth::Chain, Instant::now());
-            }
-            // Backups that fail leave files too.
-            let pause = reporter.pause_after(self.maybe_delete(depth).await.map(|()| CHECK_INTERVAL));
-            let _ = timeout(pause, made.changed()).await;
-        }
-    }
-
-    /// Lists the whole place only if there seems to be something to delete.
-    async fn maybe_delete(&self, depth: Depth<'_>) -> Result<(), Failure> {
-        let seen = self.look(depth).await?;
-        let is_paused = self.refused_at.get().is_some_and(|at| at.elapsed() < CHECK_INTERVAL);
-        if is_paused || self.deletable(&seen).await?.is_empty() {
-            return Ok(());
-        }
-        let seen = self.look(Depth::All).await?;
-        let Deletion { deleted, result } =
-            backup_prune::delete(&seen.store, &self.deletable(&seen).await?).await;
-        self.inventory.forget(&deleted);
-        self.refused_at.set(result.is_err().then(Instant::now));
-        if !deleted.is_empty() {
-            self.print(|| backup_prune::print(&deleted, false, self.context));
-        }
-        result
-    }
-
-    async fn deletable<'s>(
-        &self,
-        Seen { store, stock, proof }: &'s Seen,
-    ) -> Result<Vec<&'s Folder>, Failure> {
-        let retention = self.args.keep.map(|keep| Retention { keep, every: self.args.every });
-        let spared: Vec<_> = proof.iter().map(Proof::chain).chain(self.proving.borrow().clone()).collect();
-        backup_prune::not_running(store, stock.deletable(retention, &spared)).await
-    }
-
-    async fn proofs(&self) {
-        let Some(interval) = self.args.prove.0 else {
-            return;
-        };
-        let (mut reporter, mut made) = (Reporter::new("proof", self.context), self.made.subscribe());
-        let mut was_wrong = false;
-        while made.changed().await.is_ok() {
-            let ((name, is_full), started) = (made.borrow_and_update().clone(), Instant::now());
-            let result = Box::pin(self.maybe_prove(name, is_full, interval)).await;
-            self.proving.take();
-            let is_wrong = result.as_ref().is_err_and(|failure| failure.kind == WRONG_BACKUP);
-            // Only once: if the new chain is wrong too, more copies would only fill the place.
-            if is_wrong && !was_wrong {
-                self.is_chain_wrong.set(true);
-                self.needs_new_chain.notify_one();
-            }
-            was_wrong = is_wrong || was_wrong && result.as_ref().is_ok_and(Option::is_none);
-            // Proofs that keep failing use at most half of the time.
-            let rest = if result.is_err() { started.elapsed() } else { Duration::ZERO };
-            let pause = reporter.pause_after(result.map(Option::unwrap_or_default)).max(rest);
-            if !pause.is_zero() {
-                sleep(pause).await;
-                // The history of an earlier backup may be gone.
-                made.mark_unchanged();
+            let next = self.agenda.next();
+            let due = next.map(|(job, at)| sleep_until(self.began + at).map(move |()| job));
+            // Both are cancel-safe: the steps stay in their set. A job is due or has a step, so one of them ends.
+            tokio::select! {
+                biased;
+                Some((job, result)) = self.in_flight.next() => match result {
+                    Ok(progress) => self.handle(job, progress),
+                    Err(failure) => self.fail(job, failure),
+                },
+                Some(job) = OptionFuture::from(due) => self.begin(job),
             }
         }
     }
 
-    /// Returns the time until the next proof is due; `None` if it waits for another backup.
-    async fn maybe_prove(
-        &self,
-        name: String,
-        is_full: bool,
-        interval: Duration,
-    ) -> Result<Option<Duration>, Failure> {
-        let (Seen { store, stock, proof }, started) = (self.look(Depth::Recent).await?, Instant::now());
-        if let Some(proof) = proof {
-            let wait = stock.until_after(&proof.backup, interval);
-            // An incremental backup proves its whole chain.
-            let has_changes = self.args.changes_every.0.is_some_and(|changes| changes < self.args.every);
-            if !wait.is_zero()
-                || is_full
-                    && has_changes
-                    && !stock.until_after(&proof.backup, interval + self.args.every).is_zero()
-            {
-                return Ok(Some(wait).filter(|wait| !wait.is_zero()));
+    fn begin(&mut self, job: Job) {
+        self.agenda.begin(job);
+        if job == Job::Proof {
+            self.proof_began = Instant::now();
+        }
+
+        let mut depth = Depth::Recent;
+        if job == Job::Deletion && self.chain_checked_at.elapsed() >= CHECK_INTERVAL {
+            depth = Depth::Chain;
+            self.chain_checked_at = Instant::now();
+        }
+        self.start(job, self.steps.look(depth, self.proof.clone()), Progress::Looked);
+    }
+
+    fn handle(&mut self, job: Job, progress: Progress) {
+        match progress {
+            Progress::Looked(seen) => {
+                self.note(&seen);
+                self.after_look(job, seen);
+            }
+            Progress::BackedUp(BackupEnd::Rest(pause)) => self.succeed(job, pause),
+            Progress::BackedUp(BackupEnd::Made(created)) => self.after_backup(job, *created),
+            Progress::SuspectsDeletable(true) => {
+                self.start(job, self.steps.look(Depth::All, self.proof.clone()), Progress::ListedAll);
+            }
+            // Backups that fail leave files too, so deletions also run without a new backup.
+            Progress::SuspectsDeletable(false) | Progress::Deleted(Ok(())) => {
+                self.succeed(job, CHECK_INTERVAL)
+            }
+            Progress::ListedAll(seen) => {
+                self.note(&seen);
+                self.delete(seen);
+            }
+            Progress::Deleted(Err(failure)) => {
+                self.refused_at = Some(Instant::now());
+                self.fail(job, failure);
+            }
+            Progress::ChoseProof(choice) => self.after_choice(choice),
+            Progress::Proved(pause) => {
+                self.agenda.note_proof(false, self.began.elapsed());
+                self.succeed(job, pause);
             }
         }
-        // A proof that runs out of memory can end this process too, and must not do so after each start.
-        if let Some(attempted) =
-            stock.backups.iter().map(|backup| &backup.folder).rfind(|folder| folder.has(ATTEMPT))
-            && let wait = stock.until_after(&attempted.name, interval / 2)
-            && !wait.is_zero()
-        {
-            self.context.environment.notify(format!(
-                "the proof of backup {} was killed, for example for lack of memory, or is still running; the next one begins in {}",
-                attempted.name,
-                humantime::format_duration(Duration::from_secs(wait.as_secs()))
-            ));
-            return Ok(Some(wait));
-        }
-        let wanted = Wanted {
-            cluster: Some(stock.cluster),
-            name: Some(name.clone()),
-            at: None,
-            keys: WantedKeys::All,
-        };
-        let proved = async {
-            let chain =
-                choice::open(&store, &stock.folders(), &wanted, &|_| {}).await.map_err(prove::unreadable)?;
-            self.proving.replace(Some(chain.backups[0].folder.name.clone()..=name.clone()));
-            self.remove_abandoned().await;
-            prove::prove(
-                (&store, &chain),
-                stock.cluster,
-                &self.args.prove_dir(),
-                self.args.rate.0,
-                self.context,
-            )
-            .await
-        };
-        let proof = proved.await;
-        // A long proof has changed a folder that is no longer among the recent ones.
-        let _ = self.look(Depth::From(&name)).await;
-        let proof = proof.map_err(|failure| failure.with_context(format!("backup {name}")))?;
-        self.publish(|values| values.proof_ms = catalog::time_in(&name).unwrap_or_default());
-        self.print(|| print_proof(&proof, self.context));
-        Ok(Some(stock.until_after(&name, interval).saturating_sub(started.elapsed())))
     }
 
-    /// Removes the data that a killed run has left. Its node may need some time to end.
-    async fn sweep(&self) {
-        let until = Instant::now() + 2 * RETRY_PAUSE;
-        while self.remove_abandoned().await && Instant::now() < until {
-            sleep(SWEEP_INTERVAL).await;
-        }
-    }
+    fn note(&mut self, seen: &Seen) {
+        self.proof.clone_from(&seen.proof);
 
-    /// Returns whether a folder of a proof is still in use.
-    async fn remove_abandoned(&self) -> bool {
-        let dir = self.args.prove_dir();
-        let removed = offload(move || node::remove_abandoned(&dir)).await;
-        removed
-            .inspect_err(|reason| self.context.environment.notify(format!("warning: {reason}")))
-            .unwrap_or(false)
-    }
-
-    /// Reads the key file, the time of the cluster and the backups, and publishes what it has found.
-    async fn look(&self, depth: Depth<'_>) -> Result<Seen, Failure> {
-        let before = self.metrics.values();
-        let seen = self.find(depth).await;
-        self.publish(|values| {
-            // Otherwise another job has published something newer than the listing.
-            if *values == before
-                && let Ok(Seen { stock, proof, .. }) = &seen
-            {
-                let time_ms = |name: &str| catalog::time_in(name).unwrap_or_default();
-                let newest = stock.newest().map(|(folder, content)| (time_ms(&folder.name), content.bytes));
-                (values.backup_ms, values.bytes) = newest.unwrap_or_default();
-                values.proof_ms = proof.as_ref().map_or(0, |proof| time_ms(&proof.backup));
-            }
-        });
-        seen
-    }
-
-    /// A restored or promoted cluster must not wait for the next regular full backup.
-    fn note_cluster(&self, cluster: ClusterId) {
-        if self.cluster.replace(Some(cluster)).is_some_and(|before| before != cluster) {
-            self.context
-                .environment
+        // A restored or promoted cluster must not wait for the next regular full backup.
+        let cluster = seen.stock.cluster;
+        if self.cluster.replace(cluster).is_some_and(|before| before != cluster) {
+            self.steps
                 .notify(format!("the endpoints belong to cluster {cluster} now, which gets its own backups"));
-            self.needs_new_chain.notify_one();
+            self.agenda.need_new_chain(self.began.elapsed());
+        }
+
+        let warning = backup_prune::warning_of_unknown(&seen.stock.backups);
+        if warning != self.warnings.unusable_backups {
+            warning.iter().for_each(|warning| self.steps.notify(warning.clone()));
+            self.warnings.unusable_backups = warning;
         }
     }
 
-    async fn find(&self, depth: Depth<'_>) -> Result<Seen, Failure> {
-        let store = open_store(&self.args.place, self.args.encryption.key_file.as_deref())?;
-        let cluster = self.context.lasting_admin()?.status(None).await?.cluster;
-        self.note_cluster(cluster);
-        let (kv, admin) = self.context.clients_of(cluster, self.context.endpoints())?;
-        let now_ms = Snapshots::new(kv, admin).survey(&KeyRange::ALL).await?.at.wall_ms();
-        store.create().await?;
-        let stock = self.inventory.look(&store, cluster, now_ms, depth).await?;
-        let warning = backup_prune::warning_of_unknown(&stock.backups);
-        if self.warning.replace(warning.clone()) != warning
-            && let Some(warning) = warning
-        {
-            self.context.environment.notify(warning);
-        }
-        let proof = if self.args.prove.0.is_some() { self.newest_proof(&store, &stock).await? } else { None };
-        self.proof.replace(proof.clone());
-        Ok(Seen { store, stock, proof })
-    }
-
-    /// The proof of a backup that has lost a file since then does not count.
-    async fn newest_proof(&self, store: &Store, stock: &Stock) -> Result<Option<Proof>, Failure> {
-        let known = self.proof.borrow().clone();
-        for backup in stock.backups.iter().rev().filter(|backup| backup.folder.has(PROOF)) {
-            if backup.content().is_none_or(|content| !content.is_complete) {
-                continue;
+    fn after_look(&mut self, job: Job, seen: Seen) {
+        let steps = self.steps;
+        match job {
+            Job::FullBackup => {
+                self.start(
+                    job,
+                    steps.maybe_back_up_all(seen, self.agenda.is_chain_wrong()),
+                    Progress::BackedUp,
+                );
             }
-            if known.as_ref().is_some_and(|known| known.backup == backup.folder.name) {
-                return Ok(known);
-            }
-            if let Some(proof) = Proof::read(store, &backup.folder).await? {
-                return Ok(Some(proof));
+            Job::IncrementalBackup => self.maybe_back_up_changes(seen),
+            Job::Deletion => self.search_deletable(seen),
+            Job::Proof => {
+                let backup = self.last_backup.clone().expect("only a backup makes a proof due");
+                self.start(job, steps.choose_proof(seen, backup, self.interval(job)), Progress::ChoseProof);
             }
         }
-        Ok(None)
     }
 
-    fn publish(&self, change: impl FnOnce(&mut Values)) {
-        if let Err(reason) = self.metrics.update(change) {
-            self.context.environment.notify(format!("warning: {reason}"));
+    fn maybe_back_up_changes(&mut self, seen: Seen) {
+        let job = Job::IncrementalBackup;
+        if seen.stock.is_chain_broken() {
+            self.agenda.need_new_chain(self.began.elapsed());
         }
+
+        let soon = RETRY_PAUSE.min(self.interval(job));
+        let wait = seen.stock.until_changes(self.interval(job)).unwrap_or(soon);
+        if !wait.is_zero() {
+            return self.succeed(job, wait);
+        }
+
+        let kind = if self.agenda.try_copy_all() { Kind::ChangesOrFull } else { Kind::Changes };
+        self.start(job, self.steps.back_up_changes(seen, kind, soon), Progress::BackedUp);
     }
 
-    /// Backups go on without a reader of the output.
-    fn print(&self, print: impl FnOnce() -> Result<(), Failure>) {
-        let _ = print().and_then(|()| self.context.environment.flush());
-    }
-}
+    fn after_backup(&mut self, job: Job, created: Created) {
+        for (has_warned, warning) in [
+            (&mut self.warnings.lacked_users, created.users_warning.clone()),
+            (&mut self.warnings.lacked_passwords, created.passwords_warning()),
+        ] {
+            let is_new = !std::mem::replace(has_warned, warning.is_some());
+            warning.into_iter().filter(|_| is_new).for_each(|warning| self.steps.notify(warning));
+        }
+        if let Err(failure) = created.check_complete() {
+            return self.fail(job, failure);
+        }
 
-/// Prints the failures of a job, without repeating the same one every 30 seconds.
-struct Reporter<'a> {
-    job: &'static str,
-    context: &'a Context,
-    last: Option<(Failure, Instant)>,
-    began: Instant,
-    waits_for_user: bool,
-}
+        let is_full = created.manifest.changes_since().is_none();
+        self.steps.publish_backup(&created);
+        self.agenda.note_backup(is_full, self.began.elapsed());
+        self.last_backup = Some(LastBackup { name: created.name, is_full });
 
-impl<'a> Reporter<'a> {
-    fn new(job: &'static str, context: &'a Context) -> Reporter<'a> {
-        Reporter { job, context, last: None, began: Instant::now(), waits_for_user: false }
-    }
-
-    /// The time until the next round.
-    fn pause_after(&mut self, round: Result<Duration, Failure>) -> Duration {
-        let failure = match round {
-            Ok(pause) => {
-                self.last = None;
-                return pause;
-            }
-            Err(failure) if lacks_user(&failure) && self.began.elapsed() < USER_WAIT_MAX => {
-                if !std::mem::replace(&mut self.waits_for_user, true) {
-                    self.context
-                        .environment
-                        .notify(format!("the {} waits until this certificate has a user", self.job));
-                }
-                return USER_PAUSE;
-            }
-            Err(failure) => failure.with_context(format!("the {} has failed and will be repeated", self.job)),
+        // An incremental backup that has copied all keys is continued soon; see `Stock::until_changes`.
+        let pause = if is_full && job == Job::IncrementalBackup {
+            RETRY_PAUSE.min(self.interval(job))
+        } else {
+            self.interval(job).saturating_sub(created.took)
         };
-        let failure = Failure {
-            message: failure.message.map(|text| text.replace("; repeat the command", "")),
-            ..failure
-        };
-        if self.last.as_ref().is_none_or(|(last, at)| *last != failure || at.elapsed() >= REPORT_INTERVAL) {
-            self.context.print_failure(&failure);
-            self.last = Some((failure, Instant::now()));
-        }
-        RETRY_PAUSE
+        self.succeed(job, pause);
     }
-}
 
-fn lacks_user(failure: &Failure) -> bool {
-    failure.kind == "UNAUTHENTICATED"
-        && failure.message.as_ref().is_some_and(|text| text.contains("belongs to no user"))
+    /// The whole place is listed only if there seems to be something to delete.
+    fn search_deletable(&mut self, seen: Seen) {
+        if self.refused_at.is_some_and(|at| at.elapsed() < CHECK_INTERVAL) {
+            return self.succeed(Job::Deletion, CHECK_INTERVAL);
+        }
+
+        let steps = self.steps;
+        let proving = self.proving.clone();
+        let search = async move { Ok(!steps.deletable(&seen, proving).await?.is_empty()) };
+        self.start(Job::Deletion, search, Progress::SuspectsDeletable);
+    }
+
+    fn delete(&mut self, seen: Seen) {
+        let steps = self.steps;
+        let proving = self.proving.clone();
+        let deletion = async move {
+            let folders = steps.deletable(&seen, proving).await?;
+            Ok(steps.delete(&seen, &folders).await)
+        };
+        self.start(Job::Deletion, deletion, Progress::Deleted);
+    }
+
+    fn after_choice(&mut self, choice: ProofChoice) {
+        let job = Job::Proof;
+        match choice {
+            ProofChoice::Rest(pause) => self.succeed(job, pause),
+            ProofChoice::NextBackup => self.succeed(job, Duration::ZERO),
+            ProofChoice::Prove(seen, chain) => {
+                let first = chain.backups[0].folder.name.clone();
+                let last = chain.backups[chain.backups.len() - 1].folder.name.clone();
+                self.proving = Some(first..=last.clone());
+                self.start(job, self.steps.prove(seen, chain, last, self.interval(job)), Progress::Proved);
+            }
+        }
+    }
+
+    fn start<T: 'a>(
+        &self,
+        job: Job,
+        step: impl Future<Output = Result<T, Failure>> + 'a,
+        progress: fn(T) -> Progress,
+    ) {
+        self.in_flight.push(step.map(move |result| (job, result.map(progress))).boxed_local());
+    }
+
+    fn succeed(&mut self, job: Job, pause: Duration) {
+        self.reporter.note_success(job);
+        self.end_round(job, pause);
+    }
+
+    fn fail(&mut self, job: Job, failure: Failure) {
+        let mut rest = Duration::ZERO;
+        if job == Job::Proof {
+            self.agenda.note_proof(failure.kind == WRONG_BACKUP, self.began.elapsed());
+            // Proofs that keep failing use at most half of the time.
+            rest = self.proof_began.elapsed();
+        }
+
+        let pause = self.reporter.note_failure(job, failure);
+        self.end_round(job, pause.max(rest));
+    }
+
+    fn end_round(&mut self, job: Job, mut pause: Duration) {
+        match job {
+            Job::FullBackup | Job::IncrementalBackup => pause += spread(self.interval(job)),
+            Job::Deletion => {}
+            Job::Proof => self.proving = None,
+        }
+        self.agenda.end(job, self.began.elapsed(), pause);
+    }
+
+    fn interval(&self, job: Job) -> Duration {
+        let args = self.steps.args;
+        let interval = match job {
+            Job::FullBackup => Some(args.every),
+            Job::IncrementalBackup => args.changes_interval(),
+            Job::Deletion => Some(CHECK_INTERVAL),
+            Job::Proof => args.prove.0,
+        };
+        interval.expect("a job without an interval is never due")
+    }
 }
 
 fn spread(interval: Duration) -> Duration {
     SPREAD_MAX.min(interval / 20).mul_f64(Randomness.below(1_000) as f64 / 1_000.0)
-}
-
-fn print_proof(proof: &Proof, context: &Context) -> Result<(), Failure> {
-    let Proof { backup, records, records_in_files_only, seconds, .. } = proof;
-    let object = json!({
-        "proved": backup, "records": records, "records_in_files_only": records_in_files_only, "seconds": seconds,
-    });
-    let mut line = format!(
-        "proved {backup}: the cluster and the restored copy have the same {}",
-        counted(records, "record")
-    );
-    if *records_in_files_only > 0 {
-        line += &format!(
-            "; {records_in_files_only} more that expire or belong to etcd clients were compared in the files only"
-        );
-    }
-    context.print_result(object, &line)
 }

@@ -1,10 +1,14 @@
 //! `quorate backup run`: makes full and incremental backups, deletes old ones, and proves one from time to time.
 //!
-//! `jobs.rs` does these four things side by side, as [`crate::backup::schedule`] decides.
+//! `jobs.rs` runs these four jobs side by side. `agenda.rs` decides when a job looks at the place, and [`crate::backup::schedule`]
+//! what is due there.
 
 pub mod metrics;
 mod node;
 mod prove;
+mod agenda;
+mod steps;
+mod reporter;
 mod jobs;
 
 use std::net::SocketAddr;
@@ -26,6 +30,7 @@ use crate::commands::copies::backup_common::open_store;
 use crate::commands::copies::backup_keys::EncryptionArgs;
 use crate::commands::copies::backup_run::jobs::Jobs;
 use crate::commands::copies::backup_run::metrics::Metrics;
+use crate::commands::copies::backup_run::steps::Steps;
 
 /// A backup can be continued for 9 minutes. The rest is for delays and one retry.
 const CHANGES_INTERVAL_MAX: Duration = Duration::from_secs(8 * 60);
@@ -90,6 +95,11 @@ impl RunArgs {
         self.prove_dir.clone().unwrap_or_else(temporary_directory)
     }
 
+    /// `None` if no incremental backup fits between two full ones.
+    fn changes_interval(&self) -> Option<Duration> {
+        self.changes_every.0.filter(|interval| *interval < self.every)
+    }
+
     fn summary(&self) -> String {
         let how_often = |Interval(interval)| match interval {
             Some(interval) => format!("every {}", format_duration(interval)),
@@ -125,13 +135,14 @@ pub async fn run(args: RunArgs, context: &Context) -> Result<(), Failure> {
     }
     let metrics = Metrics::start(&args).await?;
     context.environment.notify(args.summary());
-    let jobs = Jobs::new(&args, &metrics, context);
+    let steps = Steps::new(&args, &metrics, context);
+    let jobs = futures::future::join(Jobs::new(&steps).run(), steps.sweep());
     // Dropping the jobs ends and deletes the node of a proof.
     tokio::select! {
         biased;
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
-        () = Box::pin(jobs.run()) => {}
+        _ = Box::pin(jobs) => {}
     }
     context.environment.notify("stopped");
     Ok(())
