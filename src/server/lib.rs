@@ -1,7 +1,14 @@
 //! A node as a server. [`ports`] receives requests, [`handler`] answers them, and [`start()`] puts the parts together.
 //!
 //! [`host::Host`] holds the state of an open node. The modules declared before [`host`] define parts of that state, and the later
-//! ones use it.
+//! ones use it. So four subjects have a part on each side:
+//!
+//! | subject | its state and rules | the tasks that use the host |
+//! |---|---|---|
+//! | readiness | `health/readiness.rs`, `health/startup.rs`, `health/readiness_state.rs` | `readiness/` |
+//! | rewrites of the engine | `health/rewrites.rs`, `health/defrags.rs` | `rewrite_driver.rs` |
+//! | writes of etcd clients | `etcd_jobs.rs` | `etcd/writers.rs` |
+//! | writes to several shards | `transaction_jobs.rs` | `keys/transactions/` |
 
 pub mod access;
 pub mod health;

@@ -1,4 +1,4 @@
-//! The writes to several shards that this node coordinates. `transactions/` runs them.
+//! The writes to several shards that this node coordinates. `keys/transactions/` runs them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};

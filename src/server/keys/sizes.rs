@@ -1,9 +1,10 @@
-//! Keeps the sizes right that limits of keyspaces and placement rely on, in the shards that this node leads.
+//! Measures the shards that this node leads. Placement and the limits of keyspaces need their exact sizes.
 //!
 //! - **A split divides the size as it was measured before,** so writes in between are counted in the wrong half. The leader
-//!   measures each shard once for each of its ranges, and proposes the difference. It measures again after that, since a
+//!   therefore measures a shard after each change of its range, and proposes a correction. Then it measures again, since a
 //!   correction may be ignored, or be made by two leaders.
-//! - **A keyspace of etcd clients stores its history as keys,** one list for each revision. They do not count for its limit.
+//! - **A keyspace of etcd clients stores its history as keys.** Each revision has one, which lists its changes. These *revision
+//!   lists* do not count for the limit of the keyspace.
 //! - **The size of old versions is not stored.** The leader measures it once too, since a move must count them.
 
 use std::collections::BTreeMap;
@@ -30,19 +31,20 @@ use quorate_storage::shard::{ReadError, ShardReader};
 use crate::host::Host;
 use crate::host_cell::HostCell;
 
-/// Between two looks at the shards.
+/// The pause between two searches for shards to measure.
 const TICK: Duration = Duration::from_secs(1);
-/// Shards that are measured after one look.
+/// The most shards that are measured after one search.
 const MEASURED_MAX: usize = 16;
 /// The pause after a shard was measured, as a multiple of the time that it took.
 const PAUSE_FACTOR: u32 = 9;
 
-/// A replica, and the epoch of its range.
+/// A replica with the epoch of its shard's bounds, which rises with each split and merge.
 type Bounds = (ReplicaId, u64);
 
 /// Corrects the sizes of shards until the node stops.
 pub(crate) async fn correct(node: HostCell, stop: CancellationToken) -> TaskResult {
-    let (mut exact, mut sweep) = (BTreeMap::new(), Sweep::default());
+    let mut exact = BTreeMap::new();
+    let mut sweep = Sweep::default();
     let rounds = async {
         loop {
             sleep(TICK).await;
@@ -55,7 +57,7 @@ pub(crate) async fn correct(node: HostCell, stop: CancellationToken) -> TaskResu
     Ok(())
 }
 
-/// `exact` has the bounds epoch in which the size of each replica was found to be exact.
+/// `exact` has the replicas whose recorded size was right, each with the epoch of its bounds at that time.
 async fn correct_some(host: &Host, exact: &mut BTreeMap<ReplicaId, u64>, sweep: &mut Sweep) {
     if host.disk.space.disk_space() == DiskSpace::Full {
         return;
@@ -69,7 +71,8 @@ async fn correct_some(host: &Host, exact: &mut BTreeMap<ReplicaId, u64>, sweep: 
     if !replicas.is_empty() {
         exact.retain(|replica, _| !host.replicas.registry.is_retired(*replica));
     }
-    // After a start, the halves of a new split do not wait for all idle shards.
+
+    // Recently written shards come first. Otherwise a new split would wait for all idle shards after a start of the node.
     replicas.sort_by_cached_key(|replica| replica.reader().last_timestamp());
     for replica in replicas.iter().rev().take(MEASURED_MAX) {
         match correct_shard(replica).await {
@@ -79,13 +82,18 @@ async fn correct_some(host: &Host, exact: &mut BTreeMap<ReplicaId, u64>, sweep: 
     }
 }
 
-/// Returns the range in which the size was found to be exact.
+/// Measures a shard. Returns its bounds if the recorded size is right, and otherwise proposes a correction.
 async fn correct_shard(replica: &Replica) -> Result<Option<Bounds>> {
-    let (group, began) = (replica.group(), Instant::now());
-    let (reader, row) = (replica.reader().clone(), replica.reader().row());
-    let (epoch, recorded) = (row.descriptor.epoch, row.size);
+    let group = replica.group();
+    let reader = replica.reader().clone();
+    let row = reader.row();
+    let epoch = row.descriptor.epoch;
+    let recorded = row.size;
+
+    let began = Instant::now();
     let measured = offload(move || reader.measure_at(&row, &row.descriptor.range)).await;
     let pause = began.elapsed() * PAUSE_FACTOR;
+
     let exact = match measured.map_err(|error| read_failed(error, group.id()))? {
         Some(Measured { size, .. }) if size == recorded => Some((group.replica(), epoch.bounds)),
         Some(Measured { size: measured, .. }) => {
@@ -99,7 +107,7 @@ async fn correct_shard(replica: &Replica) -> Result<Option<Bounds>> {
     Ok(exact)
 }
 
-/// Measures old versions until the node stops. They can be many times the size of a shard, so no correction waits for this.
+/// Measures old versions until the node stops. They can be many times the size of a shard, so this is a task of its own.
 pub(crate) async fn measure_old_versions(node: HostCell, stop: CancellationToken) -> TaskResult {
     let mut sweep = Sweep::default();
     let rounds = async {
@@ -128,31 +136,34 @@ async fn maybe_measure_old_versions(replica: Replica) {
     sleep(began.elapsed() * PAUSE_FACTOR).await;
 }
 
-/// Until the node stops, sends the sizes of its shards with keyspaces of etcd clients, without their history.
+/// For each led shard with the history of an etcd keyspace, sends its size without that history. Runs until the node stops.
 pub(crate) async fn count_without_history(
     node: HostCell,
     counted_bytes: watch::Sender<BTreeMap<ShardId, u64>>,
     stop: CancellationToken,
 ) -> TaskResult {
-    let mut known: BTreeMap<(KeyspaceName, Bounds), Measured> = BTreeMap::new();
+    let mut histories: BTreeMap<(KeyspaceName, Bounds), Measured> = BTreeMap::new();
     while stop.run_until_cancelled(sleep(TICK)).await.is_some() {
         let Ok(host) = node.get() else { continue };
-        let (mut before, mut counted) = (std::mem::take(&mut known), BTreeMap::new());
-        for keyspace in
-            host.cluster.keyspaces.for_etcd().into_iter().filter(|it| !it.retired).map(|it| it.keyspace)
-        {
+        let mut earlier_histories = std::mem::take(&mut histories);
+        let mut counted = BTreeMap::new();
+
+        let keyspaces = host.cluster.keyspaces.for_etcd().into_iter().filter(|it| !it.retired);
+        for keyspace in keyspaces.map(|it| it.keyspace) {
             let range = keyspace.stored_range(&names::revisions_from(0));
             let Some(replica) = host.replicas.registry.shard_of(&range.start).ok().filter(Replica::leads)
             else {
                 continue;
             };
-            let (reader, shard) = (replica.reader().clone(), replica.reader().descriptor());
+
+            let reader = replica.reader().clone();
+            let shard = reader.descriptor();
             let cache_key = (keyspace.name, (replica.group().replica(), shard.epoch.bounds));
-            let earlier = before.remove(&cache_key).unwrap_or_default();
-            match offload(move || without_lists(&reader, &range, earlier)).await {
-                Ok(Some((bytes, lists))) => {
-                    counted.insert(shard.id, bytes);
-                    known.insert(cache_key, lists);
+            let earlier = earlier_histories.remove(&cache_key).unwrap_or_default();
+            match offload(move || measure_history(&reader, &range, earlier)).await {
+                Ok(Some(EtcdSizes { history, other_bytes })) => {
+                    counted.insert(shard.id, other_bytes);
+                    histories.insert(cache_key, history);
                 }
                 Ok(None) => {}
                 Err(error) => debug!(shard = %shard.id, %error, "history not measured; this is repeated"),
@@ -163,22 +174,32 @@ pub(crate) async fn count_without_history(
     Ok(())
 }
 
-/// The bytes of a shard without the lists in a range, and these lists. A list never changes, and a compaction removes the
-/// first ones. So while the first of the `earlier` ones exists, only new lists are read.
-fn without_lists(
+/// The two parts of a shard with a keyspace of etcd clients.
+struct EtcdSizes {
+    /// The revision lists.
+    history: Measured,
+    /// The size of all other keys and values.
+    other_bytes: u64,
+}
+
+/// Measures the revision lists in `range`. Such a list never changes, and a compaction removes the oldest ones. So while the first
+/// list of the `earlier` measurement exists, only the lists after its last one are read.
+fn measure_history(
     reader: &ShardReader,
     range: &KeyRange,
     earlier: Measured,
-) -> Result<Option<(u64, Measured)>, ReadError> {
+) -> Result<Option<EtcdSizes>, ReadError> {
     let row = reader.row();
     let first = earlier.first.as_ref().map(|first| reader.measure_at(&row, &KeyRange::of_key(first)));
-    let is_complete = first.transpose()?.flatten().is_some_and(|first| first.size.keys > 0);
-    let earlier = if is_complete { earlier } else { Measured::default() };
-    let behind = earlier.last.as_ref().and_then(|last| KeyRange::of_key(last).end);
-    let unread = KeyRange { start: behind.unwrap_or_else(|| range.start.clone()), end: range.end.clone() };
-    Ok(reader.measure_at(&row, &unread)?.map(|new| {
-        let size = earlier.size.with(new.size);
-        let lists = Measured { size, first: earlier.first.or(new.first), last: new.last.or(earlier.last) };
-        (row.size.without(size).bytes, lists)
-    }))
+    let is_still_valid = first.transpose()?.flatten().is_some_and(|first| first.size.keys > 0);
+    let earlier = if is_still_valid { earlier } else { Measured::default() };
+
+    let after_last = earlier.last.as_ref().and_then(|last| KeyRange::of_key(last).end);
+    let unread =
+        KeyRange { start: after_last.unwrap_or_else(|| range.start.clone()), end: range.end.clone() };
+    let Some(new) = reader.measure_at(&row, &unread)? else { return Ok(None) };
+
+    let size = earlier.size.with(new.size);
+    let history = Measured { size, first: earlier.first.or(new.first), last: new.last.or(earlier.last) };
+    Ok(Some(EtcdSizes { history, other_bytes: row.size.without(size).bytes }))
 }
