@@ -6,13 +6,14 @@
 use crate::support;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
 use quorate::client::kv::{ReadOptions, ScanOptions, WriteOptions};
 use quorate::client::{Admin, Kv};
+use quorate::error::Error;
 use quorate::testkit::processes::{Processes, TOKEN};
 use quorate::types::node::Duty;
 use quorate::types::overview::{Arrangement, NodeOverview, Overview, ShardOverview};
@@ -665,46 +666,42 @@ const STEPS: [&str; 3] = ["merge prepared", "frozen for a merge", "to be absorbe
 /// How long the killed node stays away.
 const ABSENCE: Duration = Duration::from_secs(2);
 
-/// `tests/processes/time_limits.rs` checks how long the shard is blocked.
+/// No put may reach its deadline. `tests/simulation/scenarios/time_limits.rs` checks the exact time for which the shard is blocked.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_failure_during_a_merge_fails_no_write_to_the_right_shard() {
     // Automatic merges and leadership transfers are off, so that only the test causes them.
     let settings = [("merge_bytes", "0"), ("leader_rest", "1h")];
     let mut placement_test = PlacementTest::start(3, &settings).await;
     let writers = support::write(&placement_test.rig.nodes, "writers/", 25);
-    let mut longest = Duration::ZERO;
     for (first, step) in STEPS.into_iter().enumerate() {
         for killed_node in (0..3).cycle().skip(first).take(support::rounds(3, 1)) {
-            let held_up = placement_test.kill_during_merge(step, killed_node).await;
-            println!("n{} lost when {step:?}: {held_up:?}", killed_node + 1);
-            longest = longest.max(held_up);
+            let failed = placement_test.kill_during_merge(step, killed_node).await;
+            assert_eq!(failed, [], "n{} was killed after {step:?}", killed_node + 1);
         }
     }
     let nodes = placement_test.rig.nodes.clone();
-    let history = support::stop_and_verify(writers, &nodes).await;
-    println!("the right shard was held up for {longest:?} at most; {history}");
+    support::stop_and_verify(writers, &nodes).await;
 }
 
 impl PlacementTest {
     /// Merges the shard led by n2 into the first shard, led by n1, and kills a node at `step`. Returns the
-    /// longest time without a write to the right shard. Afterwards only one shard is left.
-    async fn kill_during_merge(&mut self, step: &str, killed_node: usize) -> Duration {
+    /// errors of the puts to the right shard. Afterwards only one shard is left.
+    async fn kill_during_merge(&mut self, step: &str, killed_node: usize) -> Vec<Error> {
         let left = ShardId(1);
         let at = Bytes::from_static(b"x");
         let split = self.admin.split_shard(left, at.clone(), None).await;
         let right = split.unwrap().1.id;
         self.until_led(left, NodeId(1)).await;
         self.until_led(right, NodeId(2)).await;
-        let answered = Arc::new(Mutex::new(vec![Instant::now()]));
-        let (kv, moments) = (self.kv.clone(), Arc::clone(&answered));
+
+        let (results, answered) = std::sync::mpsc::channel();
+        let kv = self.kv.clone();
         let load = Load::start(vec![at], move |key| {
-            let (kv, moments) = (kv.clone(), Arc::clone(&moments));
-            async move {
-                let put = kv.put(key.clone(), key, WriteOptions::default());
-                put.await.unwrap();
-                moments.lock().unwrap().push(Instant::now());
-            }
+            let kv = kv.clone();
+            let results = results.clone();
+            async move { results.send(kv.put(key.clone(), key, WriteOptions::default()).await.err()).unwrap() }
         });
+
         let output = |placement_test: &PlacementTest| {
             let logs = (0..3).map(|node| placement_test.rig.processes.log(node));
             logs.map(|log| log.matches(step).count()).sum::<usize>()
@@ -728,9 +725,10 @@ impl PlacementTest {
         self.rig.processes.start(killed_node).unwrap();
         self.rig.ready(&[killed_node]).await;
         self.until_merged(left).await;
-        let answered = answered.lock().unwrap();
-        let gaps = answered.windows(2).map(|pair| pair[1] - pair[0]);
-        gaps.max().unwrap()
+
+        let errors: Vec<Option<Error>> = answered.try_iter().collect();
+        assert!(!errors.is_empty(), "no put was sent");
+        errors.into_iter().flatten().collect()
     }
 
     async fn until_led(&self, shard: ShardId, by: NodeId) {

@@ -15,7 +15,9 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 use std::{fs, io};
 
-use support::disk::{Disk, power_tool, run};
+use quorate::testkit::processes::send_signal;
+use rustix::process::Signal;
+use support::disk::{Disk, power_tool};
 use support::workload::{Answers, Workload};
 use support::{FJALL, READY, Rig, SLED};
 
@@ -59,7 +61,7 @@ fn cut_a_writer(directory: &Path, mode: &str, round: u64) -> io::Result<(u64, u6
         .spawn()?;
     let mut lines = BufReader::new(writer.stdout.take().unwrap()).lines();
     let output = lines.by_ref().take(200).count() as u64;
-    run(Command::new("kill").args(["-STOP", &writer.id().to_string()]))?;
+    send_signal(writer.id(), Signal::STOP)?;
     disk.cut()?;
     writer.kill()?;
     writer.wait()?;

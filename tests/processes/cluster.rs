@@ -213,7 +213,9 @@ async fn a_wiped_node_cannot_start_with_its_old_identity() {
         cluster: None,
     });
     let answer = read.await;
-    assert!(answer.is_err(), "two wiped nodes gave the third a quorum: {answer:?}");
+    let lacks_majority =
+        matches!(answer, Err(Error::Unavailable { .. } | Error::Timeout { .. } | Error::NotLeader { .. }));
+    assert!(lacks_majority, "two wiped nodes must not give the third a majority: {answer:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -36,6 +36,8 @@ use quorate::commands::common::environment::Environment;
 use quorate::error::Error;
 use quorate::etcd::names;
 use quorate::server::ports::{GrpcServer, Stop};
+use quorate::testkit::processes::send_signal;
+use rustix::process::Signal;
 use serde_json::{Value as Json, json};
 use tokio::net::TcpListener;
 use tokio::process::Command;
@@ -1360,8 +1362,7 @@ async fn an_interrupted_import_reports_at_once_how_to_resume() {
     while served.cluster.state().versions.len() < 20 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let id = import.id().unwrap().to_string();
-    Command::new("kill").args(["-INT", &id]).status().await.unwrap();
+    send_signal(import.id().unwrap(), Signal::INT).unwrap();
     let output = import.wait_with_output().await.unwrap();
     let err = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(1), "{err}");
@@ -1389,8 +1390,7 @@ async fn interrupted_commands_report_how_much_is_done() {
         while served.cluster.state().calls.iter().filter(|seen| seen.ends_with(call)).count() < calls {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        let id = command.id().unwrap().to_string();
-        Command::new("kill").args(["-INT", &id]).status().await.unwrap();
+        send_signal(command.id().unwrap(), Signal::INT).unwrap();
         let output = command.wait_with_output().await.unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
         (output.status.code(), text(output.stdout), text(output.stderr))

@@ -539,15 +539,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lease_whose_end_is_refused_ends_at_the_next_tick() {
+    async fn a_lease_whose_end_is_refused_is_revoked_again_at_the_next_tick() {
         let mut session = session();
         session.leases.begin(7, 0);
         for _ in 0..2 {
             let job = next_end(&mut session);
+            assert_eq!(job.command, EtcdCommand::LeaseRevoke(LeaseRevokeRequest { id: 7 }));
+            assert_eq!(session.leases.remaining(7), None);
+
             let mut changes = Changes::default();
             changes.stored.set(0, names::lease(7), None);
             let response = EtcdResponse::LeaseRevoke(LeaseRevokeResponse::default());
             session.carry_out(job, Evaluated { response, changes, rest: None }).await;
+            assert_eq!(
+                session.leases.remaining(7),
+                Some((0, 0)),
+                "the refusal must make the lease due again"
+            );
         }
     }
 

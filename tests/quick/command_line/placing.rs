@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use quorate::testkit::processes::send_signal;
 use quorate::types::node::Duty;
 use quorate::types::{ReplicaId, ShardId};
+use rustix::process::Signal;
 use serde_json::{Value as Json, json};
 use tokio::process::Command;
 
@@ -638,9 +640,7 @@ async fn an_interrupted_wait_reports_what_continues() {
     while looks() < 3 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let id = drain.id().unwrap().to_string();
-    let kill = Command::new("kill").args(["-INT", &id]).status().await;
-    assert!(kill.unwrap().success());
+    send_signal(drain.id().unwrap(), Signal::INT).unwrap();
     let output = drain.wait_with_output().await.unwrap();
     let err = String::from_utf8(output.stderr).unwrap();
     let expected =
