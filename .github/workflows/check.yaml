@@ -1,4 +1,7 @@
-# The checks before a commit, from docs/contributing.md. The full gate is .ci/run.
+# The checks before a commit, from docs/contributing.md, and the scenarios of the simulation.
+# It leaves out the other parts of tests/all, which need further programs, root or much time: the tests with real processes, the
+# packages for Python and Go, long simulations, injected faults, failing disks and networks, containers, upgrades and Kubernetes.
+# .ci/run has all of them.
 name: check
 
 on:
@@ -29,6 +32,7 @@ jobs:
       # --all-targets leaves out the test programs with `test = false`.
       - run: cargo clippy --locked --test '*' -- -D warnings
       - run: cargo test --locked
+      - run: cargo test --locked --test scenarios
 
   # Nodes run only on Linux, but applications are also written on a Mac.
   client-on-macos:
