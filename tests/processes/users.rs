@@ -452,6 +452,7 @@ async fn require_users_closes_a_new_cluster_from_the_start_and_leaves_an_existin
     restart_requiring_users(dir, &mut rig);
     rig.ready(&[0, 1, 2]).await;
     assert!(as_root(dir, &rig, &["user", "list"]).contains("certified"));
+    wait_until(|| rig.processes.log(0).contains("applies only to a new cluster"), support::READY).await;
 
     rig.processes.kill_all().unwrap();
     for node in 0..3 {

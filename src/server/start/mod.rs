@@ -23,11 +23,12 @@ use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use tracing::info;
+use tracing::{info, warn};
 
 use quorate_base::env::clock::Clock;
 use quorate_base::env::tasks::TaskSet;
 use quorate_base::telemetry::processors::Processors;
+use quorate_cluster::node::members::access::Access;
 use quorate_cluster::node::members::formation_driver;
 use quorate_cluster::node::members::identity::DataDirectory;
 use quorate_cluster::node::members::member_list::Members;
@@ -170,10 +171,28 @@ async fn open_node(
     if options.tls_dir.is_some() {
         let access = Arc::clone(&servers.node.get().map_err(internal)?.cluster.access);
         access.require();
+        if options.require_users {
+            warn_of_certified(Arc::clone(&access), tasks);
+        }
         push_token_metrics(access, tasks);
     }
     watch_readiness(&servers.node, leader_timeout, tasks);
     Ok(stores)
+}
+
+/// Warns once if `--require-users` has no effect: the cluster has existed before, or its first leader has lacked the option.
+fn warn_of_certified(access: Arc<Access>, tasks: &mut TaskSet) {
+    tasks.spawn("required users", |stop| async move {
+        while access.accepts_certified().is_none() && !stop.is_cancelled() {
+            sleep(Duration::from_millis(100)).await;
+        }
+        if access.accepts_certified() == Some(true) {
+            warn!("--require-users applies only to a new cluster; this one accepts certificates without a user until you run `quorate user delete certified`");
+        }
+
+        stop.cancelled().await;
+        Ok(())
+    });
 }
 
 /// Starts the tasks that measure the node and return its disk space. Simulations run without them.

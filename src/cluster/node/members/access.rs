@@ -171,6 +171,11 @@ impl Access {
         self.known().ok_or_else(|| Error::unavailable("the list of users", reason))
     }
 
+    /// Whether a certificate without a user may use all keys. `None` while the table is not known.
+    pub fn accepts_certified(&self) -> Option<bool> {
+        self.known().map(|known| known.certified.is_some())
+    }
+
     /// The users that will soon have no valid token.
     pub fn expiring_tokens(&self) -> Vec<ExpiringToken> {
         self.known().map(|known| known.token_ends.expiring(self.clock.wall_ms())).unwrap_or_default()
