@@ -80,6 +80,7 @@ tls:
     name: ""
     key: ca.crt
 
+# With users, certificates without a user are refused. The first user therefore restarts the pods.
 # Each user gets a role with its name, and a client certificate in the Secret RELEASE-user-NAME. The fields are the options
 # of `quorate role set`: one of prefix, keyspace and allKeys; read; write; level.
 #   orders: {prefix: orders/, read: true, write: true}

@@ -55,9 +55,9 @@ secret: {secretName: {{ last . }}, defaultMode: 288}
 {{- end }}
 {{- end }}
 
-{{/* The specification of a Job. Takes the argument of quorate.clientPod. */}}
+{{/* The specification of a Job. Takes the argument of quorate.clientPod, and optionally runsOnce. */}}
 {{- define "quorate.job" -}}
-backoffLimit: 4
+backoffLimit: {{ if .runsOnce }}0{{ else }}4{{ end }}
 template:
   metadata:
     labels:
@@ -75,6 +75,7 @@ are init containers.
   commands      a list of [name of the container, arguments]
   secret        the end of the name of the Secret with the certificate
   hasBackups    whether the commands get the place and the keys of the backups
+  endpoints     optional; replaces the names of the first pods
   affinity      optional
   resources     optional; replaces jobResources
   proofClaim    optional; the specification of a claim for /proofs
@@ -145,7 +146,7 @@ volumes:
     requests: {cpu: 100m, memory: 128Mi}
     {{- end }}
   env:
-    - {name: QUORATE_ENDPOINTS, value: {{ join "," $endpoints | quote }}}
+    - {name: QUORATE_ENDPOINTS, value: {{ $pod.endpoints | default (join "," $endpoints) | quote }}}
     {{- if $hasTls }}
     - {name: QUORATE_TLS_DIR, value: /tls}
     {{- end }}

@@ -26,7 +26,7 @@
 {{- $term := dict "weight" 100 "podAffinityTerm" (dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector) }}
 {{- $affinity = dict "podAffinity" (dict "preferredDuringSchedulingIgnoredDuringExecution" (list $term)) }}
 {{- end }}
-{{- /* Only a template for `kubectl create job --from`. February has no 31st day. */}}
+{{- /* Only a template for `kubectl create job --from`. February has no 31st day. The Job runs once, since a person waits for it. */}}
 {{- $jobs = append $jobs (dict "name" "restore" "schedule" "0 0 31 2 *" "isSuspended" true "secret" "node" "commands" (list
     (list "restore" (concat (list "restore") $arguments .restoreOptions)))) }}
 {{- range $jobs }}
@@ -43,7 +43,7 @@ spec:
   jobTemplate:
     spec:
       {{- include "quorate.job" (dict "root" $ "secret" .secret "commands" .commands "hasBackups" true
-          "affinity" $affinity) | nindent 6 }}
+          "affinity" $affinity "runsOnce" .isSuspended) | nindent 6 }}
 {{- end }}
 {{- end }}
 {{- end }}
