@@ -39,6 +39,7 @@ impl Resources {
 
 /// Keeps the kernel from giving this process transparent huge pages. The allocator has four arenas for each core, and each would
 /// round its memory up to such pages of 2 MiB.
+#[cfg(target_os = "linux")]
 pub fn refuse_huge_pages() -> std::io::Result<()> {
     Ok(rustix::thread::disable_transparent_huge_pages(true)?)
 }
