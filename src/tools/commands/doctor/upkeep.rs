@@ -185,6 +185,12 @@ fn versions(seen: &Observations) -> Option<Finding> {
     for (node, status) in &seen.last().cluster.nodes {
         versions.entry(&status.version).or_default().push(*node);
     }
+
+    // As text, 0.10.0 would come before 0.9.0.
+    let mut versions = Vec::from_iter(versions);
+    versions.sort_by_cached_key(|(version, _)| {
+        Vec::from_iter(version.split('.').map(|part| part.parse::<u64>().ok()))
+    });
     let listed = versions
         .iter()
         .map(|(version, nodes)| format!("{} on {}", text::shown(version.as_bytes()), seen.names(nodes)));
