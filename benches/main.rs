@@ -12,8 +12,8 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use parts::{
-    backup, catch_up, failover, full_etcd, idle, large, neighbors, nodes, read_replicas, requests, restore,
-    shop, sustained, terabyte, watches, wide,
+    application, backup, catch_up, failover, full_etcd, idle, large, neighbors, nodes, read_replicas,
+    requests, restore, shop, sustained, terabyte, watches, wide,
 };
 
 type Failed = Box<dyn std::error::Error + Send + Sync>;
@@ -49,6 +49,8 @@ enum Part {
     FullEtcd(full_etcd::Args),
     /// Add nodes to three overloaded ones, each node with the same share of a processor; needs root
     Nodes(nodes::Args),
+    /// Compare a program in Go on three such nodes and on more; needs root and Go
+    Application(application::Args),
     /// Compare the work of placement for 100 nodes and 20,000 shards with that for a tenth of them
     Wide(wide::Args),
     /// Compare a restore into three nodes with one into more nodes; needs root
@@ -91,6 +93,7 @@ async fn run(part: Part) -> Result<(), Failed> {
         Part::Terabyte(args) => terabyte::run(&args, directory)?,
         Part::FullEtcd(args) => full_etcd::run(&args, directory).await?,
         Part::Nodes(args) => nodes::run(&args, directory).await?,
+        Part::Application(args) => application::run(&args, directory).await?,
         Part::Wide(args) => wide::run(&args),
         Part::Restore(args) => restore::run(&args, directory).await?,
         Part::ReadReplicas(args) => read_replicas::run(&args, directory).await?,

@@ -9,6 +9,7 @@ pub(crate) mod large;
 pub(crate) mod terabyte;
 pub(crate) mod full_etcd;
 pub(crate) mod nodes;
+pub(crate) mod application;
 pub(crate) mod wide;
 pub(crate) mod restore;
 pub(crate) mod read_replicas;
