@@ -1,6 +1,7 @@
-"""A real API server, controller manager and scheduler on loopback. One Quorate node is their store."""
+"""The network and the programs of Kubernetes that all machines share. One Quorate node is their store."""
 
 import json
+import os
 import secrets
 import ssl
 import subprocess
@@ -15,8 +16,23 @@ Json = dict[str, Any]
 
 NAMESPACE = "shop"
 SERVER = "https://127.0.0.1:6443"
-# The address of the test on the network of the pods.
+DOMAIN = f"{NAMESPACE}.svc.cluster.local"
+POD_NETWORK = "10.77.0.0/16"
+SERVICE_NETWORK = "10.78.0.0/24"
+# The address of the test and of all machines on the network of the pods.
 HOST = "10.77.0.1"
+BRIDGE = "pods"
+# Addresses are cached for 30 s, as in a cluster of kubeadm.
+COREFILE = """. {{
+    bind {host}
+    kubernetes cluster.local {{
+        kubeconfig {kubeconfig} test
+        ttl 30
+    }}
+    cache 30
+    loadbalance
+}}
+"""
 # Timeouts of the store for a busy machine.
 PATIENT = ["--heartbeat-interval=500ms", "--election-timeout-min=3s", "--election-timeout-max=4s"]
 
@@ -102,6 +118,7 @@ class ControlPlane:
         self.work = work
         self.kubeconfig = work / "kubeconfig"
         token = secrets.token_hex(16)
+        self.create_network()
         self.write_credentials(token)
         self.api = Api(token, work / "server.crt")
         self.start(binary, "serve", f"--data-dir={work}/store", "--listen-etcd=127.0.0.1:2379", *PATIENT)
@@ -109,12 +126,52 @@ class ControlPlane:
         # The controller manager exits if the API server is not healthy within 10 s.
         until("the API server is healthy", lambda: self.api.has("/healthz"))
         common = [f"--kubeconfig={self.kubeconfig}", "--leader-elect=false", "--secure-port=0"]
-        # The made-up machines send no heartbeats.
-        self.start(tools / "kube-controller-manager", *common, "--controllers=*,-node-lifecycle-controller")
+        self.start(tools / "kube-controller-manager", *common, "--flex-volume-plugin-dir=plugins")
         self.start(tools / "kube-scheduler", *common)
+        self.start_proxy(tools)
+        self.start_name_server(tools)
+
         labels = {"pod-security.kubernetes.io/enforce": "restricted"}
         self.api.call("POST", "/api/v1/namespaces", {"metadata": {"name": NAMESPACE, "labels": labels}})
         until("the controllers run", lambda: self.api.has("serviceaccounts/default"))
+
+    def create_network(self) -> None:
+        """It has no route to the outside. Without a fixed address, the bridge would take that of a pod."""
+        commands = f"""
+            link set lo up
+            link add {BRIDGE} up address 02:00:0a:4d:00:01 type bridge
+            address add {HOST}/16 dev {BRIDGE}
+            route add {SERVICE_NETWORK} dev {BRIDGE}
+        """
+        subprocess.run(["ip", "-batch", "-"], input=commands, text=True, check=True)
+        # This setting belongs to the network namespace.
+        Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
+
+    def start_proxy(self, tools: Path) -> None:
+        # For the lock file of iptables.
+        subprocess.run(["mount", "--types=tmpfs", "run", "/run"], check=True)
+        # With 0, it leaves these settings of the host alone.
+        settings = ["max-per-core", "tcp-timeout-established", "tcp-timeout-close-wait"]
+        self.start(
+            tools / "kube-proxy",
+            f"--kubeconfig={self.kubeconfig}",
+            f"--cluster-cidr={POD_NETWORK}",
+            "--hostname-override=machine-1",
+            "--oom-score-adj=0",
+            *(f"--conntrack-{setting}=0" for setting in settings),
+        )
+
+    def start_name_server(self, tools: Path) -> None:
+        """The clients of the test use it too."""
+        (self.work / "Corefile").write_text(COREFILE.format(host=HOST, kubeconfig=self.kubeconfig))
+        self.start(tools / "coredns")
+
+        (self.work / "resolv.conf").write_text(f"nameserver {HOST}\n")
+        hidden = Path("/etc/resolv.conf").resolve()
+        if hidden.is_relative_to("/run"):
+            hidden.parent.mkdir(parents=True, exist_ok=True)
+            hidden.touch()
+        subprocess.run(["mount", "--bind", self.work / "resolv.conf", hidden], check=True)
 
     def write_credentials(self, token: str) -> None:
         request = (
@@ -143,18 +200,18 @@ class ControlPlane:
             "--etcd-servers=http://127.0.0.1:2379",
             "--bind-address=127.0.0.1",
             f"--advertise-address={HOST}",
-            "--service-cluster-ip-range=10.78.0.0/24",
+            f"--service-cluster-ip-range={SERVICE_NETWORK}",
+            "--kubelet-preferred-address-types=InternalIP",
             "--tls-cert-file=server.crt",
             "--tls-private-key-file=server.key",
             "--token-auth-file=tokens",
             "--service-account-issuer=test",
             "--service-account-key-file=server.key",
             "--service-account-signing-key-file=server.key",
-            # Only the node lifecycle controller would remove the taint of a new machine.
-            "--disable-admission-plugins=TaintNodesByCondition",
             "--feature-gates=PodTopologyLabelsAdmission=true",
         )
 
     def start(self, program: Path, *arguments: str) -> None:
+        variables = {"PATH": os.environ["PATH"]}
         with (self.work / f"{program.name}.log").open("w") as log:
-            subprocess.Popen([program, *arguments], cwd=self.work, env={}, stdout=log, stderr=log)
+            subprocess.Popen([program, *arguments], cwd=self.work, env=variables, stdout=log, stderr=log)

@@ -148,7 +148,7 @@ spec:
       containers:
         - name: run
           args: ["backup","run","/backups","--key-file=/keys/backup.keys","--every=6h","--changes-every=5m","--keep=14d","--prove=daily","--prove-dir=/proofs","--listen-metrics=0.0.0.0:7402","--rate=32MiB"]
-          image: "quorate:0.9.0"
+          image: "quorate:0.10.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -251,7 +251,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: quorate
-          image: "quorate:0.9.0"
+          image: "quorate:0.10.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -282,6 +282,7 @@ spec:
                 fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
             - {name: TMPDIR, value: /data}
             - {name: QUORATE_TLS_DIR, value: /tls}
+            - {name: QUORATE_REQUIRE_USERS, value: "true"}
           ports:
             - {name: node, containerPort: 7401}
             - {name: http, containerPort: 7402}
@@ -332,7 +333,7 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
-      backoffLimit: 4
+      backoffLimit: 0
       template:
         metadata:
           labels:
@@ -365,7 +366,7 @@ spec:
           containers:
             - name: restore
               args: ["restore","/backups","--key-file=/keys/backup.keys"]
-              image: "quorate:0.9.0"
+              image: "quorate:0.10.0"
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               securityContext:
@@ -489,6 +490,101 @@ spec:
         - {action: replace, targetLabel: cluster, replacement: "db"}
         - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
 ---
+# Source: quorate/templates/test.yaml
+apiVersion: v1
+kind: Pod
+metadata:
+  name: "db-test"
+  namespace: "shop"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "db"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/component: test
+  annotations:
+    helm.sh/hook: test
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  restartPolicy: Never
+  automountServiceAccountToken: false
+  enableServiceLinks: false
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 65532
+    runAsGroup: 65532
+    fsGroup: 65532
+    fsGroupChangePolicy: OnRootMismatch
+    seccompProfile: {type: RuntimeDefault}
+  initContainers:
+    - name: status
+      args: ["status","--wait=10"]
+      image: "quorate:0.10.0"
+      imagePullPolicy: IfNotPresent
+      terminationMessagePolicy: FallbackToLogsOnError
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      resources:
+        requests: {cpu: 100m, memory: 128Mi}
+      env:
+        - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.cluster.local:7400"}
+        - {name: QUORATE_TLS_DIR, value: /tls}
+      volumeMounts:
+        - {name: tls, mountPath: /tls, readOnly: true}
+    - name: put
+      args: ["put","quorate/helm-test","written"]
+      image: "quorate:0.10.0"
+      imagePullPolicy: IfNotPresent
+      terminationMessagePolicy: FallbackToLogsOnError
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      resources:
+        requests: {cpu: 100m, memory: 128Mi}
+      env:
+        - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.cluster.local:7400"}
+        - {name: QUORATE_TLS_DIR, value: /tls}
+      volumeMounts:
+        - {name: tls, mountPath: /tls, readOnly: true}
+    - name: get
+      args: ["get","quorate/helm-test"]
+      image: "quorate:0.10.0"
+      imagePullPolicy: IfNotPresent
+      terminationMessagePolicy: FallbackToLogsOnError
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      resources:
+        requests: {cpu: 100m, memory: 128Mi}
+      env:
+        - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.cluster.local:7400"}
+        - {name: QUORATE_TLS_DIR, value: /tls}
+      volumeMounts:
+        - {name: tls, mountPath: /tls, readOnly: true}
+  containers:
+    - name: delete
+      args: ["delete","quorate/helm-test"]
+      image: "quorate:0.10.0"
+      imagePullPolicy: IfNotPresent
+      terminationMessagePolicy: FallbackToLogsOnError
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      resources:
+        requests: {cpu: 100m, memory: 128Mi}
+      env:
+        - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.cluster.local:7400"}
+        - {name: QUORATE_TLS_DIR, value: /tls}
+      volumeMounts:
+        - {name: tls, mountPath: /tls, readOnly: true}
+  volumes:
+    - name: tls
+      secret: {secretName: db-node, defaultMode: 288}
+---
 # Source: quorate/templates/users.yaml
 apiVersion: batch/v1
 kind: Job
@@ -525,7 +621,7 @@ spec:
       initContainers:
         - name: wait
           args: ["status","--wait=600"]
-          image: "quorate:0.9.0"
+          image: "quorate:0.10.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -541,7 +637,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: role-backup
           args: ["role","set","backup","--level=operate","--all-keys","--read"]
-          image: "quorate:0.9.0"
+          image: "quorate:0.10.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -557,7 +653,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: user-backup
           args: ["user","set","backup","--create","--role=backup","--certificate=backup"]
-          image: "quorate:0.9.0"
+          image: "quorate:0.10.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -573,7 +669,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: role-prometheus
           args: ["role","set","prometheus","--level=none"]
-          image: "quorate:0.9.0"
+          image: "quorate:0.10.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -589,7 +685,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: user-prometheus
           args: ["user","set","prometheus","--create","--role=prometheus","--certificate=prometheus"]
-          image: "quorate:0.9.0"
+          image: "quorate:0.10.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -606,7 +702,7 @@ spec:
       containers:
         - name: refuse-others
           args: ["user","delete","certified"]
-          image: "quorate:0.9.0"
+          image: "quorate:0.10.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:

@@ -149,7 +149,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: quorate
-          image: "quorate:0.9.0"
+          image: "quorate:0.10.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -212,3 +212,98 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: {storage: "20Gi"}
+---
+# Source: quorate/templates/test.yaml
+apiVersion: v1
+kind: Pod
+metadata:
+  name: "db-test"
+  namespace: "shop"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "db"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/component: test
+  annotations:
+    helm.sh/hook: test
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  restartPolicy: Never
+  automountServiceAccountToken: false
+  enableServiceLinks: false
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 65532
+    runAsGroup: 65532
+    fsGroup: 65532
+    fsGroupChangePolicy: OnRootMismatch
+    seccompProfile: {type: RuntimeDefault}
+  initContainers:
+    - name: status
+      args: ["status","--wait=10"]
+      image: "quorate:0.10.0"
+      imagePullPolicy: IfNotPresent
+      terminationMessagePolicy: FallbackToLogsOnError
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      resources:
+        requests: {cpu: 100m, memory: 128Mi}
+      env:
+        - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.cluster.local:7400"}
+        - {name: QUORATE_TLS_DIR, value: /tls}
+      volumeMounts:
+        - {name: tls, mountPath: /tls, readOnly: true}
+    - name: put
+      args: ["put","quorate/helm-test","written"]
+      image: "quorate:0.10.0"
+      imagePullPolicy: IfNotPresent
+      terminationMessagePolicy: FallbackToLogsOnError
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      resources:
+        requests: {cpu: 100m, memory: 128Mi}
+      env:
+        - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.cluster.local:7400"}
+        - {name: QUORATE_TLS_DIR, value: /tls}
+      volumeMounts:
+        - {name: tls, mountPath: /tls, readOnly: true}
+    - name: get
+      args: ["get","quorate/helm-test"]
+      image: "quorate:0.10.0"
+      imagePullPolicy: IfNotPresent
+      terminationMessagePolicy: FallbackToLogsOnError
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      resources:
+        requests: {cpu: 100m, memory: 128Mi}
+      env:
+        - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.cluster.local:7400"}
+        - {name: QUORATE_TLS_DIR, value: /tls}
+      volumeMounts:
+        - {name: tls, mountPath: /tls, readOnly: true}
+  containers:
+    - name: delete
+      args: ["delete","quorate/helm-test"]
+      image: "quorate:0.10.0"
+      imagePullPolicy: IfNotPresent
+      terminationMessagePolicy: FallbackToLogsOnError
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      resources:
+        requests: {cpu: 100m, memory: 128Mi}
+      env:
+        - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.cluster.local:7400"}
+        - {name: QUORATE_TLS_DIR, value: /tls}
+      volumeMounts:
+        - {name: tls, mountPath: /tls, readOnly: true}
+  volumes:
+    - name: tls
+      secret: {secretName: db-node, defaultMode: 288}

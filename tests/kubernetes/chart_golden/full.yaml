@@ -217,6 +217,7 @@ spec:
                 fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
             - {name: TMPDIR, value: /data}
             - {name: QUORATE_TLS_DIR, value: /tls}
+            - {name: QUORATE_REQUIRE_USERS, value: "true"}
           ports:
             - {name: node, containerPort: 7401}
             - {name: http, containerPort: 7402}
@@ -421,7 +422,7 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
-      backoffLimit: 4
+      backoffLimit: 0
       template:
         metadata:
           labels:
@@ -653,6 +654,113 @@ spec:
         - {action: replace, targetLabel: job, replacement: quorate}
         - {action: replace, targetLabel: cluster, replacement: "db"}
         - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+---
+# Source: quorate/templates/test.yaml
+apiVersion: v1
+kind: Pod
+metadata:
+  name: "db-test"
+  namespace: "shop"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "db"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/component: test
+  annotations:
+    helm.sh/hook: test
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  restartPolicy: Never
+  automountServiceAccountToken: false
+  enableServiceLinks: false
+  securityContext:
+    runAsNonRoot: true
+    fsGroupChangePolicy: OnRootMismatch
+    seccompProfile: {type: RuntimeDefault}
+  imagePullSecrets:
+    - name: "registry"
+  nodeSelector:
+    disk: ssd
+  tolerations:
+    - key: storage
+      operator: Exists
+  initContainers:
+    - name: status
+      args: ["status","--wait=10"]
+      image: "registry.example.org/quorate:2"
+      imagePullPolicy: IfNotPresent
+      terminationMessagePolicy: FallbackToLogsOnError
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      resources:
+        limits:
+          cpu: 1
+          memory: 512Mi
+      env:
+        - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.example.org:7400"}
+        - {name: QUORATE_TLS_DIR, value: /tls}
+      volumeMounts:
+        - {name: tls, mountPath: /tls, readOnly: true}
+    - name: put
+      args: ["put","quorate/helm-test","written"]
+      image: "registry.example.org/quorate:2"
+      imagePullPolicy: IfNotPresent
+      terminationMessagePolicy: FallbackToLogsOnError
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      resources:
+        limits:
+          cpu: 1
+          memory: 512Mi
+      env:
+        - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.example.org:7400"}
+        - {name: QUORATE_TLS_DIR, value: /tls}
+      volumeMounts:
+        - {name: tls, mountPath: /tls, readOnly: true}
+    - name: get
+      args: ["get","quorate/helm-test"]
+      image: "registry.example.org/quorate:2"
+      imagePullPolicy: IfNotPresent
+      terminationMessagePolicy: FallbackToLogsOnError
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      resources:
+        limits:
+          cpu: 1
+          memory: 512Mi
+      env:
+        - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.example.org:7400"}
+        - {name: QUORATE_TLS_DIR, value: /tls}
+      volumeMounts:
+        - {name: tls, mountPath: /tls, readOnly: true}
+  containers:
+    - name: delete
+      args: ["delete","quorate/helm-test"]
+      image: "registry.example.org/quorate:2"
+      imagePullPolicy: IfNotPresent
+      terminationMessagePolicy: FallbackToLogsOnError
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      resources:
+        limits:
+          cpu: 1
+          memory: 512Mi
+      env:
+        - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.example.org:7400"}
+        - {name: QUORATE_TLS_DIR, value: /tls}
+      volumeMounts:
+        - {name: tls, mountPath: /tls, readOnly: true}
+  volumes:
+    - name: tls
+      secret: {secretName: db-node, defaultMode: 288}
 ---
 # Source: quorate/templates/scaling.yaml
 apiVersion: batch/v1

@@ -212,7 +212,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: quorate
-          image: "quorate:0.9.0"
+          image: "quorate:0.10.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -243,6 +243,7 @@ spec:
                 fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
             - {name: TMPDIR, value: /data}
             - {name: QUORATE_TLS_DIR, value: /tls}
+            - {name: QUORATE_REQUIRE_USERS, value: "true"}
           ports:
             - {name: node, containerPort: 7401}
             - {name: http, containerPort: 7402}
@@ -340,7 +341,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: quorate
-          image: "quorate:0.9.0"
+          image: "quorate:0.10.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -372,6 +373,7 @@ spec:
                 fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
             - {name: TMPDIR, value: /data}
             - {name: QUORATE_TLS_DIR, value: /tls}
+            - {name: QUORATE_REQUIRE_USERS, value: "true"}
           ports:
             - {name: node, containerPort: 7401}
             - {name: http, containerPort: 7402}
@@ -548,6 +550,106 @@ spec:
         - {action: replace, targetLabel: cluster, replacement: "db"}
         - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
 ---
+# Source: quorate/templates/test.yaml
+apiVersion: v1
+kind: Pod
+metadata:
+  name: "db-test"
+  namespace: "shop"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "db"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/component: test
+  annotations:
+    helm.sh/hook: test
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  restartPolicy: Never
+  automountServiceAccountToken: false
+  enableServiceLinks: false
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 65532
+    runAsGroup: 65532
+    fsGroup: 65532
+    fsGroupChangePolicy: OnRootMismatch
+    seccompProfile: {type: RuntimeDefault}
+  nodeSelector:
+    disk: ssd
+  tolerations:
+    - key: storage
+      operator: Exists
+  initContainers:
+    - name: status
+      args: ["status","--wait=10"]
+      image: "quorate:0.10.0"
+      imagePullPolicy: IfNotPresent
+      terminationMessagePolicy: FallbackToLogsOnError
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      resources:
+        requests: {cpu: 100m, memory: 128Mi}
+      env:
+        - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.cluster.local:7400"}
+        - {name: QUORATE_TLS_DIR, value: /tls}
+      volumeMounts:
+        - {name: tls, mountPath: /tls, readOnly: true}
+    - name: put
+      args: ["put","quorate/helm-test","written"]
+      image: "quorate:0.10.0"
+      imagePullPolicy: IfNotPresent
+      terminationMessagePolicy: FallbackToLogsOnError
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      resources:
+        requests: {cpu: 100m, memory: 128Mi}
+      env:
+        - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.cluster.local:7400"}
+        - {name: QUORATE_TLS_DIR, value: /tls}
+      volumeMounts:
+        - {name: tls, mountPath: /tls, readOnly: true}
+    - name: get
+      args: ["get","quorate/helm-test"]
+      image: "quorate:0.10.0"
+      imagePullPolicy: IfNotPresent
+      terminationMessagePolicy: FallbackToLogsOnError
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      resources:
+        requests: {cpu: 100m, memory: 128Mi}
+      env:
+        - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.cluster.local:7400"}
+        - {name: QUORATE_TLS_DIR, value: /tls}
+      volumeMounts:
+        - {name: tls, mountPath: /tls, readOnly: true}
+  containers:
+    - name: delete
+      args: ["delete","quorate/helm-test"]
+      image: "quorate:0.10.0"
+      imagePullPolicy: IfNotPresent
+      terminationMessagePolicy: FallbackToLogsOnError
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      resources:
+        requests: {cpu: 100m, memory: 128Mi}
+      env:
+        - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.cluster.local:7400"}
+        - {name: QUORATE_TLS_DIR, value: /tls}
+      volumeMounts:
+        - {name: tls, mountPath: /tls, readOnly: true}
+  volumes:
+    - name: tls
+      secret: {secretName: db-node, defaultMode: 288}
+---
 # Source: quorate/templates/read-replicas.yaml
 apiVersion: batch/v1
 kind: Job
@@ -589,7 +691,7 @@ spec:
       initContainers:
         - name: wait
           args: ["status","--wait=600"]
-          image: "quorate:0.9.0"
+          image: "quorate:0.10.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -606,7 +708,7 @@ spec:
       containers:
         - name: rule
           args: ["rule","set","","--if-absent","--forbid=use=reads","--read-replicas=all:use=reads"]
-          image: "quorate:0.9.0"
+          image: "quorate:0.10.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -665,7 +767,7 @@ spec:
       containers:
         - name: decommission
           args: ["node","decommission","--if-exists","--timeout=60s","db-reads-2","db-reads-3"]
-          image: "quorate:0.9.0"
+          image: "quorate:0.10.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -724,7 +826,7 @@ spec:
       initContainers:
         - name: wait
           args: ["status","--wait=600"]
-          image: "quorate:0.9.0"
+          image: "quorate:0.10.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -740,7 +842,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: role-prometheus
           args: ["role","set","prometheus","--level=none"]
-          image: "quorate:0.9.0"
+          image: "quorate:0.10.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -756,7 +858,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: user-prometheus
           args: ["user","set","prometheus","--create","--role=prometheus","--certificate=prometheus"]
-          image: "quorate:0.9.0"
+          image: "quorate:0.10.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -773,7 +875,7 @@ spec:
       containers:
         - name: refuse-others
           args: ["user","delete","certified"]
-          image: "quorate:0.9.0"
+          image: "quorate:0.10.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:

@@ -89,7 +89,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: quorate
-          image: "quorate:0.9.0"
+          image: "quorate:0.10.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -186,7 +186,7 @@ spec:
           initContainers:
             - name: create
               args: ["backup","create","/backups"]
-              image: "quorate:0.9.0"
+              image: "quorate:0.10.0"
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               securityContext:
@@ -202,7 +202,7 @@ spec:
           containers:
             - name: prune
               args: ["backup","prune","/backups","--keep=14"]
-              image: "quorate:0.9.0"
+              image: "quorate:0.10.0"
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               securityContext:
@@ -235,7 +235,7 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
-      backoffLimit: 4
+      backoffLimit: 0
       template:
         metadata:
           labels:
@@ -257,7 +257,7 @@ spec:
           containers:
             - name: restore
               args: ["restore","/backups"]
-              image: "quorate:0.9.0"
+              image: "quorate:0.10.0"
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               securityContext:
@@ -296,3 +296,83 @@ spec:
         - {action: replace, targetLabel: job, replacement: quorate}
         - {action: replace, targetLabel: cluster, replacement: "db"}
         - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+---
+# Source: quorate/templates/test.yaml
+apiVersion: v1
+kind: Pod
+metadata:
+  name: "db-test"
+  namespace: "shop"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "db"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/component: test
+  annotations:
+    helm.sh/hook: test
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  restartPolicy: Never
+  automountServiceAccountToken: false
+  enableServiceLinks: false
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 65532
+    runAsGroup: 65532
+    fsGroup: 65532
+    fsGroupChangePolicy: OnRootMismatch
+    seccompProfile: {type: RuntimeDefault}
+  initContainers:
+    - name: status
+      args: ["status","--wait=10"]
+      image: "quorate:0.10.0"
+      imagePullPolicy: IfNotPresent
+      terminationMessagePolicy: FallbackToLogsOnError
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      resources:
+        requests: {cpu: 100m, memory: 128Mi}
+      env:
+        - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.cluster.local:7400"}
+    - name: put
+      args: ["put","quorate/helm-test","written"]
+      image: "quorate:0.10.0"
+      imagePullPolicy: IfNotPresent
+      terminationMessagePolicy: FallbackToLogsOnError
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      resources:
+        requests: {cpu: 100m, memory: 128Mi}
+      env:
+        - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.cluster.local:7400"}
+    - name: get
+      args: ["get","quorate/helm-test"]
+      image: "quorate:0.10.0"
+      imagePullPolicy: IfNotPresent
+      terminationMessagePolicy: FallbackToLogsOnError
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      resources:
+        requests: {cpu: 100m, memory: 128Mi}
+      env:
+        - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.cluster.local:7400"}
+  containers:
+    - name: delete
+      args: ["delete","quorate/helm-test"]
+      image: "quorate:0.10.0"
+      imagePullPolicy: IfNotPresent
+      terminationMessagePolicy: FallbackToLogsOnError
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      resources:
+        requests: {cpu: 100m, memory: 128Mi}
+      env:
+        - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.cluster.local:7400"}
