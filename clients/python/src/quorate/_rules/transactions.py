@@ -336,7 +336,7 @@ def renew(keys: Keys, given: Data, ttl: Time | None, if_value: Data = arguments.
     """Stores the value of a key again. As a transaction, it waits in line with concurrent renewals."""
     key = arguments.key(given)
     given_ttl_s = None if ttl is None else arguments.ttl_s(ttl)
-    required = None if if_value is arguments.OMITTED else arguments.value(if_value)
+    required = None if if_value is arguments.OMITTED else arguments.data("if_value", if_value)
 
     def store_again(run: Run) -> Steps[bool]:
         [value] = yield from run.get_many([key])
