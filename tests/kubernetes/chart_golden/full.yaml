@@ -686,7 +686,7 @@ spec:
       operator: Exists
   initContainers:
     - name: status
-      args: ["status","--wait=10"]
+      args: ["status","--wait=60"]
       image: "registry.example.org/quorate:2"
       imagePullPolicy: IfNotPresent
       terminationMessagePolicy: FallbackToLogsOnError

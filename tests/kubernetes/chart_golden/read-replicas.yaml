@@ -582,7 +582,7 @@ spec:
       operator: Exists
   initContainers:
     - name: status
-      args: ["status","--wait=10"]
+      args: ["status","--wait=60"]
       image: "quorate:0.10.0"
       imagePullPolicy: IfNotPresent
       terminationMessagePolicy: FallbackToLogsOnError

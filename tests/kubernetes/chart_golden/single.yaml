@@ -324,7 +324,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   initContainers:
     - name: status
-      args: ["status","--wait=10"]
+      args: ["status","--wait=60"]
       image: "quorate:0.10.0"
       imagePullPolicy: IfNotPresent
       terminationMessagePolicy: FallbackToLogsOnError

@@ -1,7 +1,8 @@
 {{- /* For `helm test`: checks that each group has a leader, and writes, reads and deletes a key through the Service. */}}
 {{- $key := "quorate/helm-test" }}
+{{- /* Right after a new installation, DNS can still have the address of the former Service for 30 seconds. */}}
 {{- $commands := list
-    (list "status" (list "status" "--wait=10"))
+    (list "status" (list "status" "--wait=60"))
     (list "put" (list "put" $key "written"))
     (list "get" (list "get" $key))
     (list "delete" (list "delete" $key)) }}
