@@ -72,8 +72,9 @@ class Application:
     It uses the chart's certificate for `orders`, and one of a company's CA, in turn.
     """
 
-    def __init__(self, api: Api, binary: Path, home: Path) -> None:
+    def __init__(self, api: Api, binary: Path, home: Path, timeout_s: int) -> None:
         self.binary = binary
+        self.timeout_s = timeout_s
         self.home = home
         (home / "orders").mkdir()
         for name, content in api.call("GET", "secrets/db-user-orders")["data"].items():
@@ -106,7 +107,7 @@ class Application:
         host = f"{service}.{DOMAIN}"
         name = "node.quorate" if user == "orders" else host
         options = [f"--endpoints={host}:7400", f"--tls-dir={user}", f"--tls-name={name}"]
-        command = [str(self.binary), "put", key, key, *options]
+        command = [str(self.binary), "put", key, key, f"--timeout={self.timeout_s}s", *options]
         return subprocess.run(command, cwd=self.home, env={}, capture_output=True, text=True)
 
 

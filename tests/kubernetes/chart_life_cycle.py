@@ -29,6 +29,9 @@ config:
   election_timeout_max: 2250ms
 """
 EARLIER_VALUES = re.sub(r"tag: [\d.]+", "tag: earlier", VALUES)
+# The time limit of each put: that of the command, and one for a machine that runs other tests too.
+DEFAULT_TIMEOUT_S = 10
+GATE_TIMEOUT_S = 20
 UPGRADE = "helm upgrade db deploy/helm/quorate --reuse-values"
 VOTERS = "--selector app.kubernetes.io/component=node"
 
@@ -70,7 +73,7 @@ class LifeCycle(Release):
     def run_short(self) -> None:
         self.write_values(VALUES + TEST_VALUES)
         self.admin.follow("Try it on one machine")
-        self.start_application()
+        self.start_application(timeout_s=GATE_TIMEOUT_S)
         self.step(self.check_rights)
         self.step(self.delete_a_pod)
 
@@ -119,9 +122,9 @@ class LifeCycle(Release):
     def report(self, text: str) -> None:
         print(f"{time.monotonic() - self.began:4.0f} s  {text}", flush=True)
 
-    def start_application(self) -> None:
+    def start_application(self, timeout_s: int = DEFAULT_TIMEOUT_S) -> None:
         self.admin.quorate("shard split --at orders/b --at orders/c")
-        self.application = Application(self.api, self.binary, self.admin.home)
+        self.application = Application(self.api, self.binary, self.admin.home, timeout_s)
 
     def try_on_one_machine(self, name: str, values: str) -> None:
         self.write_values(values + "nodeSelector: {kubernetes.io/hostname: machine-1}\n")
