@@ -101,6 +101,11 @@ impl Evacuation {
     }
 }
 
+/// Whether placement is moving a shard off a node. A long copy is then no standstill.
+pub(crate) fn is_moving_off(overview: &Overview, shard: ShardId, node: NodeId) -> bool {
+    overview.operators.iter().any(|it| it.shard == shard && it.from_node == Some(node))
+}
+
 /// According to placement. After a change of its leader, placement may count too few.
 pub(crate) fn reported_by_placement(node: &NodeOverview) -> Remaining {
     Remaining { leaders: node.leaders as usize, replicas: node.replicas as usize, placement: false }
@@ -315,6 +320,11 @@ mod tests {
         assert_eq!(Evacuation::Drain.remaining_shard(&overview, NODE), None);
         overview.shards.remove(1);
         assert_eq!(Evacuation::Decommission.remaining_shard(&overview, NODE), Some(ShardId(1)));
+
+        assert!(!is_moving_off(&overview, ShardId(1), NODE), "the operator does something else");
+        overview.operators[0].from_node = Some(NODE);
+        assert!(is_moving_off(&overview, ShardId(1), NODE));
+
         overview.shards.remove(0);
         let placement = Evacuation::Decommission.remaining_shard(&overview, NODE);
         assert_eq!(placement, Some(ShardId::PLACEMENT));

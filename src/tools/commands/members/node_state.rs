@@ -25,7 +25,7 @@ use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::Countdown;
 use crate::commands::common::waiting::Waiting;
 use crate::commands::members::evacuation;
-use crate::commands::members::evacuation::{Evacuation, STANDSTILL, Standstill};
+use crate::commands::members::evacuation::{Evacuation, STANDSTILL, Standstill, is_moving_off};
 use crate::commands::members::lack::Lack;
 use crate::commands::shards::{explain, manual_operators};
 
@@ -388,7 +388,7 @@ async fn reason(node: NodeId, evacuation: Evacuation, admin: &Admin, context: &C
     let Some(shard) = evacuation.remaining_shard(&overview, node) else {
         return Some("placement has not received all reports yet".to_owned());
     };
-    if overview.operators.iter().any(|it| it.shard == shard && it.from_node == Some(node)) {
+    if is_moving_off(&overview, shard, node) {
         return None;
     }
 
