@@ -11,7 +11,7 @@ use quorate::types::read_replicas::{self, ReadReplicas};
 use quorate::types::request::{Mutation, ReadKind, Write, WriteKind};
 use quorate::types::rule::Rule;
 use quorate::types::{Key, NodeId, RequestId};
-use quorate::wire::request::{BatchGet, Call, KeyRequest};
+use quorate::wire::request::{BatchGet, Call, Get, KeyRequest};
 use tokio::time::{Instant, sleep};
 
 use crate::contention::{SETTLED, client, leader_of};
@@ -99,6 +99,30 @@ fn a_lagging_read_replica_does_not_delay_requests_after_a_split_or_an_election()
         kill(cluster, NodeId(1));
         sleep(SETTLED).await;
         assert_fast(cluster, &clock, "the loss of the former leader").await;
+    });
+}
+
+#[test]
+fn a_read_replica_becomes_fresh_after_the_leader_has_answered_its_first_read() {
+    simulated_with_read_nodes(1, async |cluster| {
+        let (kv, _) = clients(cluster, &add_read_replicas(cluster).await);
+        let node = cluster.net.channel(CLIENTS).node(READ_NODE);
+        let get = async || {
+            let read = ReadKind::MaxStaleness(Duration::from_secs(600));
+            let request = KeyRequest::get(Get { key: "a".into(), read });
+            node.ask(Call { request, deadline: PATIENCE, forwarded: false, cluster: None }).await
+        };
+
+        cluster.slow_apply(READ_NODE, 5_000);
+        kv.put("a".into(), "1".into(), WriteOptions::default()).await.unwrap();
+        let (_, answered) = get().await.unwrap();
+        assert!(answered.leader, "the read replica does not lag");
+
+        cluster.slow_apply(READ_NODE, 0);
+        sleep(Duration::from_secs(20)).await;
+        NODES.iter().for_each(|voter| kill(cluster, *voter));
+        let (found, _) = get().await.expect("the read replica has not asked the leader in the background");
+        assert_eq!(found.unwrap().value, "1");
     });
 }
 

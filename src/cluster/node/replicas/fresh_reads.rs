@@ -54,11 +54,12 @@ impl Replica {
         loop {
             self.freshness().first_reader.notified().await;
             while let Some(bound) = self.wanted_bound() {
-                if self.age().is_some_and(|age| age > bound / 2) {
+                // The first reader asks by itself. If that fails, another replica may answer it, and this one has no age yet.
+                sleep(AGE_CHECK).await;
+                if self.age().is_none_or(|age| age > bound / 2) {
                     // After a failure, the next check asks again.
                     let _ = self.confirm().await;
                 }
-                sleep(AGE_CHECK).await;
             }
         }
     }
