@@ -78,6 +78,7 @@ async fn a_far_region_reads_locally_never_votes_and_can_continue_alone() {
     let (leader, near) = (rig.leader().await, rig.processes.client_address(with[0]));
     let followers: Vec<usize> = HOME.into_iter().filter(|node| *node != leader).collect();
     assert_eq!(run(&near, "get greeting --max-staleness 10m").await, "hello");
+    wait_fresh(&rig, with[0]).await;
     rig.processes.kill_these(&followers).unwrap();
     for address in [&rig.processes.client_address(leader), &near] {
         try_run(address, "get greeting --timeout 2s").await.unwrap_err();
@@ -86,6 +87,18 @@ async fn a_far_region_reads_locally_never_votes_and_can_continue_alone() {
     rig.processes.kill(leader).unwrap();
     assert_eq!(run(&near, "get greeting --max-staleness 10m").await, "hello");
     check_recovery(&near).await;
+}
+
+/// Waits until the node's own replica answers a read with a bound. Just after an election, another replica may answer it.
+async fn wait_fresh(rig: &Rig, node: usize) {
+    let (sender, address) = (rig.client(&[node]), rig.processes.client_address(node));
+    let own = shard_on(rig, node).await.replica;
+    until("the read replica answers by itself", async || {
+        let get = Get { key: "greeting".into(), read: ReadKind::MaxStaleness(Duration::from_secs(600)) };
+        let answer = sender.ask(&address, KeyRequest::get(get), READY).await;
+        answer.is_ok_and(|(_, answered)| answered.replica == own)
+    })
+    .await;
 }
 
 /// A node without a replica, and without a connection to the leader, still gets changes.
