@@ -49,7 +49,7 @@ pub struct NodeReport {
 }
 
 /// The feature level of this program.
-pub const FEATURE_LEVEL: u32 = 10;
+pub const FEATURE_LEVEL: u32 = 11;
 /// The lowest feature level of a node that works in one cluster with this program.
 pub const FEATURE_LEVEL_MIN: u32 = 7;
 /// The first release with [`FEATURE_LEVEL_MIN`]. It has no version number of its own.
