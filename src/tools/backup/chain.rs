@@ -137,6 +137,14 @@ impl Chain {
         self.backups.last().expect("a chain has at least one backup")
     }
 
+    /// The moment up to which it has the writes. Earlier than [`Chain::at`] if all keys are older, as in a stopped standby.
+    pub fn written_up_to(&self) -> Timestamp {
+        let manifest = &self.last().manifest;
+        let mut older = manifest.outside.iter().filter(|part| part.may_miss_writes);
+        let of_all_keys = older.find(|part| part.start == manifest.start && part.end == manifest.end);
+        of_all_keys.map_or(self.at, |part| part.to.min(self.at))
+    }
+
     /// The calls that create the keyspaces, rules and settings of the moment. Between two backups, these are the ones of
     /// the second, and the keyspaces that were deleted meanwhile. The error is a message for the user.
     pub fn definitions(&self) -> Result<Vec<Arrangement>, String> {

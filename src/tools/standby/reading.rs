@@ -17,6 +17,7 @@ use quorate_client::kv::ReadOptions;
 use quorate_client::snapshot::Survey;
 use quorate_client::{Admin, Kv, Snapshots};
 
+use crate::backup::catalog::time_of;
 use crate::standby::target::settings;
 
 /// Time limit for asking whether a cluster is a standby. A cluster without a majority must still be read.
@@ -26,6 +27,8 @@ const ROUND_WAIT: Duration = Duration::from_secs(10);
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// An older round would leave the reader less time than it expects until replaced values are removed.
 const RECENT_MS: u64 = 30_000;
+/// A standby that is further behind has stopped, or cannot keep up. The alert in the manual has the same limit.
+const BEHIND_MS_MAX: u64 = 30_000;
 const SHARDS_AT_ONCE: usize = 64;
 
 /// Why a reader has found no end of a round.
@@ -68,6 +71,19 @@ pub async fn end_of_round(kv: &Kv, admin: &Admin, range: &KeyRange) -> Result<Op
         }
         sleep(LOOK_INTERVAL).await;
     }
+}
+
+/// The time up to which a standby, read at `at`, has the writes of its source, if that is too long before `now`.
+pub async fn stale_since(kv: &Kv, at: Timestamp, now: Timestamp) -> Result<Option<Timestamp>> {
+    let progress = read(kv, ReadOptions::default()).await?;
+    let copied = progress.filter(|progress| !progress.is_promoted && progress.complete != Timestamp::ZERO);
+    let complete = copied.map(|progress| progress.complete.min(at));
+    Ok(complete.filter(|complete| now.wall_ms().saturating_sub(complete.wall_ms()) > BEHIND_MS_MAX))
+}
+
+/// What a copy of a standby lacks, after [`stale_since`].
+pub fn stale_reason(complete: Timestamp) -> String {
+    format!("the standby has the writes of its source only up to {}; check `standby run`", time_of(complete))
 }
 
 /// Whether all writes of later rounds get timestamps above that of the survey. For a run that has stopped, or that does

@@ -58,8 +58,9 @@ pub(super) const NOT_CONTINUED: &str = "NOT_CONTINUED";
 #[command(after_help = "\
 The backup contains every write that was acknowledged before the command was started. It is in a new
 folder below PLACE/CLUSTER-ID. In a directory, only the owner can read it. A standby is read at the
-end of its last round. With TLS, a backup of all keys also has the users and roles; it has their
-passwords only if the caller has the level admin.
+end of its last round; more than 30 seconds behind its source, it gives no complete backup. With TLS,
+a backup of all keys also has the users and roles; it has their passwords only if the caller has the
+level admin.
 
 For s3://BUCKET/PATH, the variables AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN and
 AWS_REGION have their usual meaning, and so do those for roles on EKS and ECS. AWS_ENDPOINT_URL is
@@ -151,7 +152,7 @@ struct Plan {
     defined: Option<Defined>,
     /// The backup that it continues; `None` for a full copy.
     previous: Option<Backup>,
-    /// The problem of a standby that has only a part of a round.
+    /// The problem of a standby that is far behind, or has only a part of a round.
     mixed: Option<Outside>,
 }
 
@@ -471,21 +472,34 @@ async fn record_in_cluster(admin: &Admin, at: Timestamp) {
     let _ = admin.arrange(Arrangement::SetSetting { name, value }, Some(STATUS_WAIT)).await;
 }
 
-/// In a standby, selects a timestamp at which all writes of its source are whole. Returns the problem if there is none.
+/// In a standby, selects a timestamp at which all writes of its source are whole. Returns the problem if there is none, or if
+/// the standby is far behind.
 async fn move_to_end_of_round(survey: &mut Survey, node: &Node, range: &KeyRange) -> Option<Outside> {
     if !reading::is_standby(&node.kv, &node.admin, range).await {
         return None;
     }
-    let reason = match reading::end_of_round(&node.kv, &node.admin, range).await {
-        Ok(Some(at)) => {
-            survey.at = at;
-            return None;
-        }
-        Ok(None) => reading::MIXED.to_owned(),
-        Err(error) => format!("the end of a round of the standby is not known: {error}"),
+
+    let now = survey.at;
+    let found = async {
+        let whole_at = reading::end_of_round(&node.kv, &node.admin, range).await?;
+        survey.at = whole_at.unwrap_or(now);
+        Ok::<_, Error>((whole_at, reading::stale_since(&node.kv, survey.at, now).await?))
     };
+    let (stale_since, reason) = match found.await {
+        Ok((Some(_), None)) => return None,
+        Ok((Some(_), Some(complete))) => (Some(complete), reading::stale_reason(complete)),
+        Ok((None, stale_since)) => (stale_since, reading::MIXED.to_owned()),
+        Err(error) => (None, format!("the end of a round of the standby is not known: {error}")),
+    };
+
     let KeyRange { start, end } = range.clone();
-    Some(Outside { start, end, to: survey.at, reason, may_miss_writes: false })
+    Some(Outside {
+        start,
+        end,
+        to: stale_since.unwrap_or(survey.at),
+        reason,
+        may_miss_writes: stale_since.is_some(),
+    })
 }
 
 fn notify_of_full_copies(copied: &Copied, context: &Context) {

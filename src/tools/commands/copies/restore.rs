@@ -415,7 +415,8 @@ impl<'a> Restore<'a> {
         };
         let missing = compared.map(|compared| compared.stored);
         let Backup { folder, manifest, .. } = self.chain.last();
-        let (name, time, records) = (&folder.name, catalog::time_of(self.chain.at), progress.records());
+        let (name, time, records) =
+            (&folder.name, catalog::time_of(self.chain.written_up_to()), progress.records());
         let object = json!({
             "backup": name, "cluster": manifest.cluster, "time": time, "records": records, "bytes": progress.bytes(),
             "complete": problems.is_empty(), "missing": missing,
@@ -531,7 +532,7 @@ fn print_result(
     context: &Context,
 ) -> Result<(), Failure> {
     let (name, seconds) = (&chain.last().folder.name, took.as_secs_f64());
-    let (records, time) = (counted(stored, "record"), catalog::time_of(chain.at));
+    let (records, time) = (counted(stored, "record"), catalog::time_of(chain.written_up_to()));
     let line = format!(
         "restored {records} as of {time} from backup {name} in {seconds:.1} s; {skipped} existed and were kept"
     );
