@@ -1,6 +1,6 @@
-//! The record that says how far a standby is, and which keys are copied. Pure.
+//! The records that say how far a standby is and why its source is closed, and which keys are copied. Pure.
 //!
-//! It is stored in the standby itself, so that a run can be started again anywhere.
+//! The progress is stored in the standby itself, so that a run can be started again anywhere.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,8 +8,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use quorate_base::types::keyspace::{KeyspaceName, in_etcd_keyspace};
-use quorate_base::types::request::{KeyCondition, KeyVersion, WriteKind};
-use quorate_base::types::standby::is_internal_key;
+use quorate_base::types::request::{KeyCondition, WriteKind};
+use quorate_base::types::standby::{CLOSURE_SETTING, is_internal_key};
 
 use crate::error::{Error, Result};
 use crate::etcd::names;
@@ -39,9 +39,6 @@ pub struct Progress {
     /// are above it.
     #[serde(default)]
     pub whole_at: Option<Timestamp>,
-    /// The newest version that a client of the source is known to have written.
-    #[serde(default)]
-    pub written_at: Timestamp,
     /// The keyspace that the run creates or deletes at the moment. Nodes refuse that for any other one.
     #[serde(default)]
     pub defining: Option<KeyspaceName>,
@@ -61,14 +58,6 @@ impl Progress {
         self.whole_at.filter(|at| *at <= now && now.wall_ms() - at.wall_ms() <= age_ms_max)
     }
 
-    /// Whether clients have written to the source since an earlier progress.
-    pub fn is_written_since(&self, earlier: &Progress) -> bool {
-        match self.is_detailed {
-            true => self.written_at > earlier.written_at,
-            false => self.steps > earlier.steps,
-        }
-    }
-
     pub fn encode(&self) -> Value {
         serde_json::to_vec(self).expect("all keys of its maps are text").into()
     }
@@ -76,6 +65,29 @@ impl Progress {
     pub fn decode(stored: &[u8]) -> Result<Progress> {
         serde_json::from_slice(stored).map_err(|error| {
             Error::invalid("standby", format!("the key {} is damaged: {error}", PROGRESS_KEY.escape_ascii()))
+        })
+    }
+}
+
+/// Why a source is closed: the value of [`CLOSURE_SETTING`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Closure {
+    /// The id of the standby that takes over.
+    pub standby: String,
+    /// Differs each time, so that a node cannot confirm an earlier closure after which it will open again.
+    pub id: String,
+    /// Whether the standby is known to be promoted.
+    pub is_promoted: bool,
+}
+
+impl Closure {
+    pub fn encode(&self) -> String {
+        serde_json::to_string(self).expect("it has only text and a flag")
+    }
+
+    pub fn decode(stored: &str) -> Result<Closure> {
+        serde_json::from_str(stored).map_err(|error| {
+            Error::invalid("standby", format!("the setting {CLOSURE_SETTING} is damaged: {error}"))
         })
     }
 }
@@ -122,19 +134,4 @@ pub fn is_write_of_run(kind: &WriteKind) -> bool {
         return false;
     };
     is_internal_key(key) || etcd_keyspace_of(key).is_some_and(|(_, stored)| stored == names::compacted())
-}
-
-/// The newest of these versions that only a client can have made. Nodes also delete keys: at the end of a time to live,
-/// and with the attachments of a lease. Deletions of native keys are left to the caller, who can look at the key.
-pub fn newest_of_clients(versions: &[KeyVersion]) -> Timestamp {
-    let stored = |one: &KeyVersion| etcd_keyspace_of(&one.key).map(|(_, stored)| stored);
-    let ends_lease = |one: &KeyVersion| {
-        one.value.is_none() && stored(one).is_some_and(|key| names::attached_key(&key).is_some())
-    };
-    let has_lease_ended = versions.iter().any(ends_lease);
-    let of_clients = versions.iter().filter(|one| match stored(one) {
-        Some(key) => names::user_key(&key).is_some() && (one.value.is_some() || !has_lease_ended),
-        None => one.value.is_some() && is_copied(&one.key),
-    });
-    of_clients.map(|one| one.version).max().unwrap_or_default()
 }

@@ -222,7 +222,7 @@ fn check_length(field: &str, bytes: usize, max: usize) -> Result<()> {
     Ok(())
 }
 
-/// Whether a write was refused because of some of its pairs, so that the others can be stored. A standby, for example, refuses
+/// Whether a write was refused because of some of its pairs, so that the others can be stored. A standby of 0.10.0, for example, refuses
 /// all writes as invalid, and names no key or value.
 fn is_caused_by_a_pair(error: &Error) -> bool {
     match error {

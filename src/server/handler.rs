@@ -49,6 +49,7 @@ use crate::health::space_driver::{while_disk_is_not_full, while_snapshot_fits};
 use crate::host::{ClusterView, Host, LocalReplicas};
 use crate::host_cell::HostCell;
 use crate::keys::key_requests::{has_changed, serve_authorized, serve_keys};
+use crate::keys::standby::Guarded;
 use crate::keys::{key_history, keyspace_driver, standby, transactions};
 use crate::memory::answer_sizes;
 use crate::memory::budgets::{Receiver, Wait};
@@ -102,6 +103,10 @@ async fn answer_if_allowed(host: &Host, caller: &Caller, mut call: Box<Call>) ->
     let subject = host.cluster.access.subject(&caller.credentials)?;
     rights::check(&subject, &caller.credentials, &call.request)?;
     let admitted = host.admission.fair_use.admit(caller, &subject, &mut call).await?;
+    let _admitted_write = match Guarded::of(&call.request) {
+        Some(request) if !call.forwarded => standby::admit(host, request, call.deadline).await?,
+        Some(_) | None => None,
+    };
 
     // Begin the audit records now, because `serve` consumes the call.
     let change = Change::begin(caller, &subject, &call.request);
@@ -175,17 +180,10 @@ fn check_cluster(named: Option<ClusterId>, host: &Host) -> Result<()> {
 
 fn serve<'a>(host: &'a Host, subject: &'a Subject, call: Box<Call>) -> BoxFuture<'a, Result<Response>> {
     let context = Context { subject, until: Instant::now() + call.deadline, is_forwarded: call.forwarded };
-    if let Some(need) = memory_needed(&call, context) {
-        return serve_read(host, call, need, context).boxed();
+    match memory_needed(&call, context) {
+        Some(need) => serve_read(host, call, need, context).boxed(),
+        None => serve_by_kind(host, *call, context),
     }
-    if call.forwarded || !standby::may_refuse(&host.cluster, &call.request) {
-        return serve_by_kind(host, *call, context);
-    }
-
-    Box::pin(async move {
-        standby::refuse_writes(host, context.until).await?;
-        serve_by_kind(host, *call, context).await
-    })
 }
 
 /// `None` unless the request returns values.

@@ -167,7 +167,7 @@ async fn watches_backups_reverts_and_a_standby_notice_the_writes_that_the_surviv
     let (standby, copy) = (standby_node.client_address(0), format!("standby run --source {all}"));
     let backup = format!("backup create {} --incremental", directory.path().join("backups").display());
     let copying = support::command(&standby, &copy).stderr(Stdio::piped()).spawn().unwrap();
-    let on_standby = async || try_run(&standby, "get k").await.unwrap_or_default();
+    let on_standby = async || try_run(&standby, "get k --follower").await.unwrap_or_default();
     run(&all, "put k kept").await;
     etcd_put(&etcd_address).await;
     // A linearizable read shows that the survivor has both writes.

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::TryStreamExt;
+use futures::future::join_all;
 use quorate::client::Kv;
 use quorate::client::kv::{ReadOptions, ScanOptions, WriteOptions};
 use quorate::standby::target::Target;
@@ -18,6 +19,7 @@ use quorate::standby_record::{OWNER_KEY, PROGRESS_KEY, Progress, is_copied};
 use quorate::testkit::processes::{Options, Processes};
 use quorate::types::keyspace::in_etcd_keyspace;
 use quorate::types::request::{Condition, Operation, ReadKind};
+use quorate::types::standby::OWN_STATE;
 use quorate::types::{Key, KeyRange, Timestamp, Ttl, Value};
 use quorate::wire::proto::etcd::kv_client::KvClient;
 use quorate::wire::proto::etcd::{PutRequest, RangeRequest};
@@ -105,6 +107,11 @@ impl Pair {
         found.unwrap().found.map(|found| Progress::decode(&found.value).unwrap()).unwrap_or_default()
     }
 
+    /// The command for a planned promotion. It reaches the source past the link.
+    fn switch(&self, wait: &str) -> String {
+        format!("standby promote --planned --close-source --source {} --wait {wait}", self.source.endpoints())
+    }
+
     /// Writes to the standby as its last run would.
     async fn put_as_run(&self, key: Key, value: Value) {
         let target = Target::new(support::client_of(vec![self.standby()]));
@@ -169,6 +176,23 @@ fn signal(child: &Child, signal: Signal) {
     kill_process(Pid::from_raw(child.id().unwrap() as i32).unwrap(), signal).unwrap();
 }
 
+/// Waits until a command fails as unavailable with this text. On a busy machine, its short deadline can pass first.
+async fn expect_refusal(endpoints: &str, words: &str, text: &str) {
+    until(words, async || {
+        let (code, error) = try_run(endpoints, &format!("{words} --timeout 1s")).await.unwrap_err();
+        code == 2 && error.contains(text)
+    })
+    .await;
+}
+
+/// Checks that a node refuses a put and a get of an etcd client.
+async fn expect_no_etcd_leader(address: String) {
+    let mut client = KvClient::connect(format!("http://{address}")).await.unwrap();
+    let put = client.put(PutRequest { key: "e".into(), ..Default::default() }).await.unwrap_err();
+    let get = client.range(RangeRequest { key: "e".into(), ..Default::default() }).await.unwrap_err();
+    assert_eq!([put.message(), get.message()], ["etcdserver: no leader"; 2]);
+}
+
 async fn etcd_put(address: String, value: &'static str) -> i64 {
     let mut client = KvClient::connect(format!("http://{address}")).await.unwrap();
     let put = PutRequest { key: "e".into(), value: value.into(), ..Default::default() };
@@ -195,12 +219,14 @@ async fn a_planned_promotion_loses_nothing() {
     pair.standby.kill(0).unwrap();
     pair.standby.start(0).unwrap();
     pair.link.cut(true);
-    let (code, error) = try_run(standby, "standby promote --planned --wait 1s").await.unwrap_err();
+    let (code, error) = try_run(standby, &pair.switch("1s")).await.unwrap_err();
     assert!(code == 1 && error.contains("nothing was changed"), "{error}");
     pair.link.cut(false);
     pair.two_more_rounds().await;
-    let (code, error) = try_run(standby, "standby promote --planned --wait 30s").await.unwrap_err();
-    assert!(code == 1 && error.contains("clients still write"), "{error}");
+    let (code, error) = try_run(standby, "standby promote --wait 30s").await.unwrap_err();
+    assert!(code == 1 && error.contains("the source still runs"), "{error}");
+    let (code, error) = try_run(standby, "standby promote --planned").await.unwrap_err();
+    assert!(code == 3 && error.contains("--close-source") && error.contains("--drill"), "{error}");
 
     signal(&paused, Signal::STOP);
     let mut second = pair.copy();
@@ -211,8 +237,8 @@ async fn a_planned_promotion_loses_nothing() {
     stop.store(true, Ordering::SeqCst);
     writer.await.unwrap();
     run(source, "put last write").await;
-    assert!(run(standby, "standby promote --planned --wait 30s").await.contains("it has all writes"));
-    pair.assert_equal_at(ReadKind::Linearizable).await;
+    assert!(run(standby, &pair.switch("30s")).await.contains("it has all writes"));
+    pair.assert_equal_at(OWN_STATE).await;
     assert!(timeout(READY, second.wait()).await.unwrap().unwrap().success());
     assert_eq!(run(standby, "get --keyspace orders 1").await, "paid");
     let mut etcd = KvClient::connect(format!("http://{}", pair.standby.etcd_address(0))).await.unwrap();
@@ -226,6 +252,14 @@ async fn a_planned_promotion_loses_nothing() {
     assert!(!run(standby, "scan --limit 0 --keys-only").await.contains("standby"));
     assert!(run(standby, "standby status").await.starts_with("promoted"));
     assert!(run(standby, "standby promote").await.starts_with("promoted"));
+
+    join_all(["put late 1", "get last"].map(|words| expect_refusal(source, words, "it is closed"))).await;
+    expect_no_etcd_leader(pair.source.processes.etcd_address(0)).await;
+    assert!(run(source, "status --wait 60").await.contains("standby reopen"));
+    support::doctor::wait_first(source, "", "cluster_closed", "has been promoted").await;
+    assert!(try_run(source, "standby reopen").await.unwrap_err().1.contains("--force"));
+    run(source, "standby reopen --force").await;
+    run(source, "put late 1").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -270,16 +304,20 @@ async fn a_standby_takes_all_that_its_source_has_and_nothing_else() {
     first.kill().await.unwrap();
     pair.standby.kill(0).unwrap();
     pair.standby.start(0).unwrap();
-    for mistake in [
+    let mistakes = [
         "put kept 2",
         "delete --prefix k",
         "put --keyspace orders 1 paid",
         "keyspace create other",
         "keyspace delete jobs",
-    ] {
-        let (code, error) = try_run(standby, mistake).await.unwrap_err();
-        assert!(code == 3 && error.contains("is a standby"), "{mistake}: {error}");
-    }
+        "get kept",
+        "get kept --max-staleness 1h",
+        "get kept --after 1",
+        "scan",
+    ];
+    join_all(mistakes.map(|mistake| expect_refusal(standby, mistake, "is a standby"))).await;
+    expect_no_etcd_leader(pair.standby.etcd_address(0)).await;
+    assert_eq!(run(standby, "get kept --follower").await, "1");
     assert!(run(standby, "status --wait 60").await.contains("a standby of cluster"));
 
     run(source, "cas orders/lock held --expect-absent").await;
@@ -287,7 +325,8 @@ async fn a_standby_takes_all_that_its_source_has_and_nothing_else() {
     until("the prefix is free", async || try_run(source, "put jobs/plain 1").await.is_ok()).await;
     let _second = pair.copy();
     pair.two_more_rounds().await;
-    run(standby, "standby promote --planned --wait 30s").await;
+    run(standby, "standby promote --planned --drill --wait 30s").await;
+    run(source, "put still open").await;
     for (key, value) in [("kept", "1"), ("orders/lock", "held"), ("jobs/plain", "1")] {
         assert_eq!(run(standby, &format!("get {key}")).await, value);
     }
@@ -325,4 +364,13 @@ async fn a_backup_of_a_standby_has_a_whole_round_and_the_revisions_of_the_source
     assert_eq!(run(node, "export --without-etcd").await, exported);
     assert!(etcd_put(restored.etcd_address(0), "third").await > revision + 1_000_000_000);
     assert_eq!(try_run(node, "standby status").await.unwrap_err().0, 4);
+
+    // As if the run had stopped between two rounds, long ago.
+    let complete = Timestamp::from_wall(1_000_000_000_000);
+    let stopped = Progress { complete, has_later: false, ..pair.progress().await };
+    pair.put_as_run(PROGRESS_KEY, stopped.encode()).await;
+    let (code, error) = try_run(standby, &format!("backup create {backups}")).await.unwrap_err();
+    assert!(code == 6 && error.contains("only up to 2001-09-09T"), "{error}");
+    let plan = run(node, &format!("restore {backups} --dry-run -o json")).await;
+    assert!(plan.contains(r#""time":"2001-09-09T"#), "{plan}");
 }

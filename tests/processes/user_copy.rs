@@ -57,7 +57,7 @@ async fn with_intruders<T>(site: &Site, intruders: &[&str], work: impl Future<Ou
     let attempt = async || {
         for name in intruders {
             assert_ne!(
-                site.try_run(&format!("quorate get secret --tls-dir certs/{name}")).await.0,
+                site.try_run(&format!("quorate get secret --follower --tls-dir certs/{name}")).await.0,
                 0,
                 "{name} has read the key"
             );
@@ -133,8 +133,9 @@ async fn callers_keep_their_rights_after_a_promotion() {
         site.until("quorate standby status --tls-dir us/n1 | grep 'behind; users were last compared'");
     with_intruders(&site, &["tenant", "former"], first_copy).await;
 
-    site.run("quorate get secret --tls-dir certs/reader && quorate user delete reader --endpoints eu1:7400 --tls-dir certs/n1").await;
-    site.until("quorate get secret --tls-dir certs/reader 2>&1 | grep 'the user was deleted'").await;
+    site.run("quorate get secret --follower --tls-dir certs/reader && quorate user delete reader --endpoints eu1:7400 --tls-dir certs/n1").await;
+    site.until("quorate get secret --follower --tls-dir certs/reader 2>&1 | grep 'the user was deleted'")
+        .await;
 
     site.kill_first();
     site.expect("quorate standby promote --wait 2s --tls-dir us/n1", 0, "users were last compared").await;

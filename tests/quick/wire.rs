@@ -314,6 +314,7 @@ impl RecordingNode {
                     access: Some(StoredAccess { number: 3, table: "ab".into() }),
                     feature_level: 2,
                     is_standby: true,
+                    closure: Some("closed".to_owned()),
                     read_only_nodes: vec![NodeId(4)],
                     is_drained: Some(false),
                 }))

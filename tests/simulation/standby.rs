@@ -2,15 +2,16 @@
 //!
 //! After each round, failed ones too, the standby must have the keys that the source had at the reported timestamp. Only
 //! if it reports later writes may a key be newer. The end of the last whole round must stay readable, as for a backup. The
-//! standby is one node with several shards, and has no faults of its own.
+//! standby is one node with several shards, and has no faults of its own. It must refuse every linearizable read.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::TryStreamExt;
+use futures::stream::BoxStream;
 use quorate::client::kv::{ReadOptions, ScanOptions};
-use quorate::client::{Admin, Kv, Sender};
+use quorate::client::{Admin, Kv, Sender, Snapshots};
 use quorate::env::rng::Randomness;
 use quorate::error::{Error, Result};
 use quorate::standby::run::Run;
@@ -19,8 +20,9 @@ use quorate::standby::target;
 use quorate::standby_record::{Progress, is_copied};
 use quorate::testkit::mix::Target;
 use quorate::types::request::{KeyVersion, ReadKind, Versioned};
+use quorate::types::standby::OWN_STATE;
 use quorate::types::{ClusterId, Key, KeyRange, NodeId, Timestamp};
-use quorate::wire::request::ReadChanges;
+use quorate::wire::request::{Page, ReadChanges};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -140,6 +142,10 @@ impl Observer {
     /// Makes rounds for a random time.
     async fn follow(&mut self, mut run: Run) -> Result<()> {
         let mut round = run.next().await;
+        if round.is_ok() {
+            self.check_refusal().await;
+        }
+
         let until =
             Instant::now() + Duration::from_millis(RUN_MS_MIN + Randomness.below(RUN_MS_MAX - RUN_MS_MIN));
         loop {
@@ -162,14 +168,29 @@ impl Observer {
         }
         // After the writes of the next round, which must not change it.
         if let Some((at, complete)) = self.whole.take() {
-            self.record(ReadKind::At(at), complete, false).await?;
+            self.record(Some(at), complete, false).await?;
         }
         self.whole = whole_at.filter(|_| !has_later).map(|at| (at, complete));
-        self.record(ReadKind::Linearizable, complete, has_later).await
+        self.record(None, complete, has_later).await
     }
 
-    async fn record(&self, kind: ReadKind, complete: Timestamp, has_later: bool) -> Result<()> {
-        let keys = keys(&self.standby.kv, kind).await?;
+    /// After a round, which has marked the standby.
+    async fn check_refusal(&self) {
+        let options = ReadOptions { read: ReadKind::Linearizable, deadline: Some(PAUSE) };
+        if self.standby.kv.get(bank::account(0), options).await.is_ok() {
+            lock(&self.found).violations.push("the standby has answered a linearizable read".to_owned());
+        }
+    }
+
+    /// Reads the standby at one of its own timestamps, or as it is.
+    async fn record(&self, at: Option<Timestamp>, complete: Timestamp, has_later: bool) -> Result<()> {
+        let target::Target { kv, admin, .. } = &self.standby;
+        let pages = match at {
+            Some(at) => Snapshots::new(kv.clone(), admin.clone()).scan(all_keys(OWN_STATE), at),
+            None => kv.scan(all_keys(OWN_STATE)),
+        };
+        let keys = copied_keys(pages).await?;
+
         let mut found = lock(&self.found);
         // This needs no history of the source.
         let balance = |key| {
@@ -179,16 +200,18 @@ impl Observer {
         let balances: Vec<_> = bank::accounts().iter().map(balance).collect();
         let half =
             bank::violation(&balances).or_else(|| seats::violation(keys.keys())).filter(|_| !has_later);
-        found.violations.extend(half.map(|half| format!("standby at {complete}, read as {kind:?}: {half}")));
+        found.violations.extend(half.map(|half| format!("standby at {complete}, read at {at:?}: {half}")));
         found.states.push_back(Reported { read: Instant::now(), complete, has_later, keys });
         Ok(())
     }
 }
 
-async fn keys(kv: &Kv, read: ReadKind) -> Result<BTreeMap<Key, KeyVersion>> {
-    let scan =
-        ScanOptions { options: ReadOptions { read, deadline: None }, ..ScanOptions::of(KeyRange::ALL) };
-    let pages: Vec<_> = kv.scan(scan).try_collect().await?;
+fn all_keys(read: ReadKind) -> ScanOptions {
+    ScanOptions { options: ReadOptions { read, deadline: None }, ..ScanOptions::of(KeyRange::ALL) }
+}
+
+async fn copied_keys(pages: BoxStream<'static, Result<Page>>) -> Result<BTreeMap<Key, KeyVersion>> {
+    let pages: Vec<_> = pages.try_collect().await?;
     let versions = pages.into_iter().flat_map(|mut page| page.take_versions());
     Ok(versions.filter(|one| is_copied(&one.key)).map(|one| (one.key.clone(), one)).collect())
 }
@@ -216,7 +239,7 @@ async fn compare_all(source: Arc<Sender>, found: Arc<Mutex<Found>>) {
 }
 
 async fn differences(kv: &Kv, admin: &Admin, state: &Reported) -> Result<Vec<String>> {
-    let wanted = keys(kv, ReadKind::At(state.complete)).await?;
+    let wanted = copied_keys(kv.scan(all_keys(ReadKind::At(state.complete)))).await?;
     let all: BTreeSet<Key> = wanted.keys().chain(state.keys.keys()).cloned().collect();
     let mut differences = Vec::new();
     for key in all {

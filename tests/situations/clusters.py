@@ -166,8 +166,8 @@ class Cluster:
     def run(self, words: str) -> str:
         return self._site.run(f"{words} {self.flags} --timeout {self._site.patience}s")
 
-    def state(self, last_change: int = 0) -> ClusterState:
-        entries = map(json.loads, self.run("scan --start a -o json").splitlines())
+    def state(self, last_change: int = 0, flags: str = "") -> ClusterState:
+        entries = map(json.loads, self.run(f"scan --start a -o json{flags}").splitlines())
         return ClusterState({entry["key"]: int(entry["version"]) for entry in entries}, last_change)
 
     def grow(self, count: int) -> None:

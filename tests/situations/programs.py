@@ -211,10 +211,13 @@ class Standby(Program):
         return "complete up to" in self._site.attempt(f"standby status {self.target.flags}").stdout
 
     def _has_last_change(self, state: ClusterState) -> bool:
-        return any(state.versions.get(key) == state.last_change for key in self.target.state().watched())
+        return any(state.versions.get(key) == state.last_change for key in self._copied().watched())
 
     def _wrong_content(self, state: ClusterState) -> str | None:
-        return _difference(self.target.state().watched(), state)
+        return _difference(self._copied().watched(), state)
+
+    def _copied(self) -> ClusterState:
+        return self.target.state(flags=" --follower")
 
 
 def programs_of(site: Site, clients: list[str], rust_application: str) -> list[Program]:

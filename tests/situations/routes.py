@@ -91,7 +91,7 @@ class Stage:
         self.site.wait_until(standby.has_begun, "the standby is complete")
         self._start_with_routes()
         successor = standby.target
-        successor.run("standby promote --planned --force")
+        successor.run("standby promote --planned --drill")
         self.successor = (successor, int(successor.run("put promoted value").split()[-1]))
 
         (node,) = successor.nodes

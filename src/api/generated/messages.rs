@@ -4269,6 +4269,10 @@ pub struct InspectResponse {
     /// The free disk space that an overdue merge of the engine's files needs, if the node lacks it.
     #[prost(uint64, optional, tag = "29")]
     pub merge_needs_bytes: ::core::option::Option<u64>,
+    /// Set if the cluster is closed for the promotion of a standby, the node has saved that, and the last write of its clients
+    /// has ended. The value is that of the setting standby.closure.
+    #[prost(string, optional, tag = "35")]
+    pub closure: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// The writes that have keys in the same shards. They are estimated from a sample.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -7054,6 +7058,9 @@ pub struct ReportResponse {
     /// Whether the reporting node is being drained or decommissioned. Release 0.6.0 does not set it.
     #[prost(bool, optional, tag = "18")]
     pub is_drained: ::core::option::Option<bool>,
+    /// The setting standby.closure. Set while the cluster is closed for the promotion of a standby.
+    #[prost(string, optional, tag = "24")]
+    pub closure: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// A keyspace that has reached its limit.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -51,6 +51,8 @@ pub struct Inspection {
     pub backup_age: Option<Duration>,
     /// How far the cluster is behind its source, if it is a standby with a complete copy.
     pub standby_behind: Option<Duration>,
+    /// Set if the cluster is closed for the promotion of a standby, the node has saved that, and its last write has ended.
+    pub closure: Option<String>,
     /// Groups with fewer working voters than their rule requires. 0 unless the node leads placement.
     pub groups_lacking_replicas: u64,
     /// How often in the last 5 minutes elections have replaced it as a leader. Elections at the same time count once.

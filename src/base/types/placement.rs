@@ -120,6 +120,8 @@ pub struct ReportReply {
     pub limits: Limits,
     /// Whether the cluster is a standby that has not been promoted.
     pub is_standby: bool,
+    /// Set while the cluster is closed, see [`CLOSURE_SETTING`](crate::types::standby::CLOSURE_SETTING).
+    pub closure: Option<String>,
     /// The nodes that may have read replicas only.
     pub read_only_nodes: Vec<NodeId>,
     /// Whether the reporting node is being drained or decommissioned; `None` from release 0.6.0.

@@ -60,6 +60,8 @@ pub const RANGE_FEATURE_LEVEL: u32 = 8;
 pub const READ_REPLICA_FEATURE_LEVEL: u32 = 9;
 /// The first feature level with conditions on numbers, and with delays of writes for a transaction.
 pub const BOUND_FEATURE_LEVEL: u32 = 10;
+/// The first feature level whose nodes can be closed for the promotion of a standby.
+pub const CLOSURE_FEATURE_LEVEL: u32 = 11;
 
 /// The state of a shard, as reported by its leader.
 #[derive(Debug, Clone, PartialEq, Eq)]

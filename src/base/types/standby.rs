@@ -1,11 +1,13 @@
 //! Where a standby keeps its own state. Pure.
 //!
-//! Until the promotion, it has up to three keys. Placement has two settings, each of which is set once.
+//! Until the promotion, it has up to three keys. Placement has two settings, each of which is set once. A third
+//! one closes the source.
 
 use std::collections::BTreeMap;
 
-use crate::types::Key;
 use crate::types::recovery::RECOVERY_SETTING;
+use crate::types::request::ReadKind;
+use crate::types::{Key, Timestamp};
 
 /// Has the progress of the standby, as JSON.
 pub const PROGRESS_KEY: Key = Key::from_static(b"\0standby/progress");
@@ -17,6 +19,12 @@ pub const USERS_KEY: Key = Key::from_static(b"\0standby/users");
 pub const SOURCE_SETTING: &str = "standby.source";
 /// Has the last progress. It is set before the keys are deleted.
 pub const PROMOTION_SETTING: &str = "standby.promotion";
+/// Exists in a source while it is closed for the promotion of a standby. Nodes only compare its value.
+pub const CLOSURE_SETTING: &str = "standby.closure";
+
+/// A read of the latest state of the cluster that answers. A standby and a closed source accept it, unlike a linearizable
+/// read. No replica has applied this timestamp, so in every release it first confirms its state with a majority.
+pub const OWN_STATE: ReadKind = ReadKind::After(Timestamp::MAX);
 
 /// Whether a key describes the standby itself. No other cluster may get it.
 pub fn is_internal_key(key: &[u8]) -> bool {
@@ -25,7 +33,7 @@ pub fn is_internal_key(key: &[u8]) -> bool {
 
 /// Whether a setting describes the standby or the cluster itself. No other cluster may get it.
 pub fn is_internal_setting(name: &str) -> bool {
-    [SOURCE_SETTING, PROMOTION_SETTING, RECOVERY_SETTING].contains(&name)
+    [SOURCE_SETTING, PROMOTION_SETTING, CLOSURE_SETTING, RECOVERY_SETTING].contains(&name)
 }
 
 /// Whether the settings of placement are those of a standby.

@@ -85,6 +85,7 @@ use crate::etcd::leader_checks::LeaderChecks;
 use crate::etcd::range::Head;
 use crate::host::Host;
 use crate::keys::keyspace_driver;
+use crate::keys::standby::{self, Guarded};
 use crate::memory::budgets::Budgets;
 use crate::request::context::Context;
 use crate::request::repeat::{Repeatable, repeat};
@@ -286,6 +287,9 @@ impl EtcdApi {
         foreign: Vec<KeyRange>,
         until: Instant,
     ) -> Result<EtcdAnswer<A>> {
+        let left = until.saturating_duration_since(Instant::now());
+        let _admitted_write = standby::admit(self.host()?, Guarded::Write, left).await?;
+
         self.ensure_keyspace(until).await?;
         let (command, answer_of) = command.split();
         let keyspace = self.0.keys.keyspace().name.clone();

@@ -21,6 +21,7 @@ use quorate_base::types::{KeyRange, Timestamp};
 use crate::etcd::EtcdApi;
 use crate::etcd::counting::CountedRequest;
 use crate::etcd::keys::scan;
+use crate::keys::standby::{self, Guarded};
 use crate::memory::answer_sizes::ITEM_BYTES;
 use crate::memory::budgets::{Receiver, Wait};
 use crate::memory::room::{self, Attempt, Fitted, Need};
@@ -125,6 +126,7 @@ impl EtcdApi {
 
     /// Reads one key without a scan. `None`: the keyspace has no revision yet, or its history has just changed.
     async fn read_key(&self, request: &RangeRequest, until: Instant) -> Result<Option<RangeResponse>> {
+        self.admit_fresh_read().await?;
         let (found, as_of) = self.0.keys.get_as_of(&names::record(&request.key), until).await?;
         let Some(revision) = self.revision_at(as_of, until).await else {
             return Ok(None);
@@ -156,9 +158,15 @@ impl EtcdApi {
                 return Ok(*head);
             }
         }
+        self.admit_fresh_read().await?;
         let head = self.read_head(ReadKind::Linearizable, super::REQUEST_MAX).await?;
         self.record_served_revision(head.revision);
         Ok(head)
+    }
+
+    /// Fails in a standby and in a closed source.
+    async fn admit_fresh_read(&self) -> Result<()> {
+        standby::admit(self.host()?, Guarded::FreshRead, super::REQUEST_MAX).await.map(drop)
     }
 
     async fn read_head(&self, read: ReadKind, within: Duration) -> Result<Head> {

@@ -121,7 +121,7 @@ impl Writer {
     /// Takes the token and reads the state.
     async fn begin_session(&self) -> Result<Session> {
         self.keys.check_not_deleted()?;
-        standby::refuse_writes(self.keys.host()?, Instant::now() + SEARCH_MAX).await?;
+        standby::refuse_if_standby(self.keys.host()?, Instant::now() + SEARCH_MAX).await?;
 
         let replica = self.keys.leader()?;
         let leadership = replica.group().leadership();

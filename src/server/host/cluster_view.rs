@@ -9,6 +9,7 @@ use quorate_base::types::node::Member;
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_cluster::node::agent::fitness::FitnessTable;
 use quorate_cluster::node::members::access::Access;
+use quorate_cluster::node::members::closure::ClosureMark;
 use quorate_cluster::node::members::initial_nodes::Formed;
 use quorate_cluster::node::members::member_list::Members;
 use quorate_cluster::node::members::standby::StandbyMark;
@@ -35,6 +36,8 @@ pub struct ClusterView {
     pub access: Arc<Access>,
     /// Whether the cluster is a standby.
     pub(crate) standby: Arc<StandbyMark>,
+    /// Whether the cluster is closed for the promotion of its standby.
+    pub(crate) closure: Arc<ClosureMark>,
     /// Sends requests to placement.
     pub placement: PlacementClient,
     /// Sends requests to other nodes.

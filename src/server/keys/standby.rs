@@ -1,27 +1,100 @@
-//! Keeps a standby equal to its source: until the promotion, only `standby run` changes keys and keyspaces.
+//! Keeps clients away from a cluster that is not in charge: a standby until its promotion, and a source that is closed for it.
 //!
-//! This prevents mistakes. It does not replace rights, since any client can imitate the writes of `standby run`.
+//! The node of the client refuses a request before it has any effect. The error is `Unavailable`, so that the client goes on to its
+//! other endpoints. Requests of nodes, follower reads and reads of [`OWN_STATE`] always pass.
+//!
+//! This prevents mistakes. It does not replace rights, since any client can imitate the requests of `standby run`.
 
-use tokio::time::Instant;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
 
 use quorate_api::error::{Error, Result};
 use quorate_api::standby_record::{Progress, is_write_of_run};
-use quorate_api::wire::request::{Get, KeyRequest, Request};
+use quorate_api::wire::request::{AdminRequest, Get, KeyRequest, KeyspaceRequest, Request};
 use quorate_base::types::keyspace::KeyspaceName;
+use quorate_base::types::overview::Arrangement;
 use quorate_base::types::request::{ReadKind, WriteKind};
-use quorate_base::types::standby::PROGRESS_KEY;
+use quorate_base::types::standby::{OWN_STATE, PROGRESS_KEY, is_internal_key};
+use quorate_cluster::node::members::closure::AdmittedWrite;
 
 use crate::host::{ClusterView, Host};
 use crate::keys::key_requests::ask_keys;
 use crate::request::context::Context;
 
-/// Whether the request is a write that a standby could refuse. Fast, since every request is asked.
-pub(crate) fn may_refuse(cluster: &ClusterView, request: &Request) -> bool {
-    cluster.standby.is_set()
-        && match request {
-            Request::Keys(KeyRequest::Write(write)) => !is_write_of_run(&write.kind),
-            other => matches!(other, Request::Keyspace(_)) && other.write_id().is_some(),
+/// The requests of clients that a closed source refuses. A standby refuses the first two kinds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Guarded {
+    Write,
+    /// A read that promises to include certain writes, which the other cluster may have acknowledged.
+    FreshRead,
+    /// A write of `standby run`, or a change of keyspaces, which [`is_copied_keyspace`] checks.
+    Copy,
+    /// In a closed source, it would silently miss all further changes.
+    Watch,
+}
+
+impl Guarded {
+    /// `None`: every cluster answers the request.
+    pub(crate) fn of(request: &Request) -> Option<Guarded> {
+        match request {
+            Request::Keys(KeyRequest::Write(write)) if is_write_of_run(&write.kind) => Some(Guarded::Copy),
+            Request::Keys(KeyRequest::Get(get)) if is_internal_key(&get.key) => None,
+            Request::Keys(KeyRequest::BatchGet(get)) if get.keys.iter().all(|key| is_internal_key(key)) => {
+                None
+            }
+            Request::Keys(request) | Request::Keyspace(KeyspaceRequest { request, .. }) => {
+                Guarded::of_keys(request)
+            }
+            Request::Admin(AdminRequest::Arrange(
+                Arrangement::CreateKeyspace(_) | Arrangement::DeleteKeyspace { .. },
+            )) => Some(Guarded::Copy),
+            Request::Admin(_) | Request::Routing(_) | Request::Raft(..) | Request::Internal(_) => None,
         }
+    }
+
+    fn of_keys(request: &KeyRequest) -> Option<Guarded> {
+        match request {
+            KeyRequest::Write(_) => Some(Guarded::Write),
+            KeyRequest::WatchShard(_) => Some(Guarded::Watch),
+            _ if matches!(request.read_kind(), None | Some(ReadKind::Follower | OWN_STATE)) => None,
+            _ => Some(Guarded::FreshRead),
+        }
+    }
+}
+
+/// Refuses a request that this cluster must not answer. The caller keeps the result until a write has ended. Cancel-safe.
+pub(crate) async fn admit(
+    host: &Host,
+    request: Guarded,
+    deadline: Duration,
+) -> Result<Option<AdmittedWrite<'_>>> {
+    let ClusterView { standby, closure, .. } = &host.cluster;
+    if standby.is_set() || !closure.is_open() {
+        // The refusal must arrive before the deadline, or the outcome of a write would be unknown.
+        let checked =
+            Box::pin(timeout(deadline / 2, check_role(host, request, Instant::now() + deadline / 2))).await;
+        checked.map_err(|_| {
+            Error::unavailable("this node", "it does not know whether its cluster is in use")
+        })??;
+    }
+
+    match request {
+        Guarded::Write | Guarded::Copy => closure.admit_write().map(Some).ok_or_else(closed),
+        Guarded::FreshRead | Guarded::Watch => Ok(None),
+    }
+}
+
+async fn check_role(host: &Host, request: Guarded, until: Instant) -> Result<()> {
+    host.cluster.closure.wait_until_known().await;
+    if !host.cluster.closure.is_open() {
+        return Err(closed());
+    }
+
+    match request {
+        Guarded::Write | Guarded::FreshRead => refuse_if_standby(host, until).await,
+        Guarded::Copy | Guarded::Watch => Ok(()),
+    }
 }
 
 /// Whether a write repeats what the source has accepted. Its keys need not fit the keyspaces that exist now.
@@ -29,8 +102,7 @@ pub(crate) fn is_copy(cluster: &ClusterView, kind: &WriteKind) -> bool {
     cluster.standby.is_set() && is_write_of_run(kind)
 }
 
-/// Fails if the cluster is a standby.
-pub(crate) async fn refuse_writes(host: &Host, until: Instant) -> Result<()> {
+pub(crate) async fn refuse_if_standby(host: &Host, until: Instant) -> Result<()> {
     progress(host, until).await?.map_or(Ok(()), |progress| Err(refusal(&progress)))
 }
 
@@ -61,8 +133,14 @@ pub(crate) async fn progress(host: &Host, until: Instant) -> Result<Option<Progr
 
 fn refusal(progress: &Progress) -> Error {
     let reason = format!(
-        "this cluster is a standby of cluster {}; write to that one, or run `quorate standby promote`",
+        "it is a standby of cluster {}; nothing was changed; use that cluster, ask for a follower read, or run `quorate standby \
+         promote`",
         progress.source
     );
-    Error::invalid("standby", reason)
+    Error::unavailable("this cluster", reason)
+}
+
+fn closed() -> Error {
+    let reason = "it is closed for the promotion of its standby; nothing was changed; use the standby, or see `quorate status`";
+    Error::unavailable("this cluster", reason)
 }

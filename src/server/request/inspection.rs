@@ -82,6 +82,7 @@ async fn inspect_here(host: &Host, shard: Option<ShardId>) -> Inspection {
     inspection.failed_conditions = host.diagnostics.conditions.failed().recent();
     inspection.slowed_callers = host.admission.fair_use.slowed_callers();
     inspection.budgets = host.report_budgets();
+    inspection.closure = host.cluster.closure.confirmed();
     let history = host.diagnostics.history.locked();
     let age = |since_ms: u64| Duration::from_millis(host.clock.wall_ms().saturating_sub(since_ms));
     inspection.backup_age = history.last_backup_ms().map(age);

@@ -86,6 +86,7 @@ impl Assembly {
             latest,
             counted_bytes,
             standby: Arc::clone(&base.standby),
+            closure: Arc::clone(&base.closure),
             fitness: Arc::clone(&fitness),
             clock: base.clock.clone(),
             round_trips: self.round_trips.clone(),
@@ -101,7 +102,18 @@ impl Assembly {
         let (etcd, etcd_jobs) = WriterQueue::new();
         let (transactions, pending_writes) = Transactions::new();
         let Base {
-            identity, members, router, keyspaces, access, standby, channel, space, clock, stores, ..
+            identity,
+            members,
+            router,
+            keyspaces,
+            access,
+            standby,
+            closure,
+            channel,
+            space,
+            clock,
+            stores,
+            ..
         } = base;
         node.open(Host {
             identity,
@@ -118,6 +130,7 @@ impl Assembly {
                 keyspaces,
                 access,
                 standby,
+                closure,
                 placement,
                 channel,
             },

@@ -22,6 +22,7 @@ use quorate_cluster::node::agent::{forecast, succession_driver};
 use quorate_cluster::node::changes::membership::{MembershipChanger, MembershipChanges};
 use quorate_cluster::node::changes::merge::Merges;
 use quorate_cluster::node::members::access::Access;
+use quorate_cluster::node::members::closure::ClosureMark;
 use quorate_cluster::node::members::initial_nodes::Formed;
 use quorate_cluster::node::members::member_list::{Members, Nodes};
 use quorate_cluster::node::members::standby::StandbyMark;
@@ -50,6 +51,7 @@ pub(super) struct Base {
     pub(super) keyspaces: Arc<Keyspaces>,
     pub(super) access: Arc<Access>,
     pub(super) standby: Arc<StandbyMark>,
+    pub(super) closure: Arc<ClosureMark>,
     pub(super) channel: Arc<dyn Channel>,
     pub(super) space: Arc<Space>,
     /// The clock of the machine.
@@ -85,6 +87,10 @@ impl Base {
         let open_access = |files, directory: &Path| Access::open(files, directory, access_clock);
         let access = open_saved(&boot, "read the users and roles", open_access).await?;
         let standby = open_saved(&boot, "read the mark of a standby", StandbyMark::open).await?;
+        let is_initial_node = boot.layout.members.iter().any(|member| member.id == identity.node);
+        let open_closure =
+            move |files, directory: &Path| ClosureMark::open(files, directory, is_initial_node);
+        let closure = open_saved(&boot, "read whether the cluster is closed", open_closure).await?;
         let stores = boot.open(tasks).await?;
         let clock_members = Arc::clone(&members);
         tasks.spawn("clock", |stop| {
@@ -103,6 +109,7 @@ impl Base {
             keyspaces,
             access,
             standby,
+            closure,
             channel,
             space,
             clock,

@@ -16,6 +16,7 @@ use quorate_api::error::Result;
 use quorate_api::etcd::{command, names};
 use quorate_base::types::keyspace::{Keyspace, KeyspaceName};
 use quorate_base::types::request::{Condition, DELETE_RANGE_KEYS_MAX, Operation};
+use quorate_base::types::standby::OWN_STATE;
 use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_client::Kv;
 use quorate_client::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
@@ -25,11 +26,17 @@ pub async fn has_revisions(kv: &Kv, keyspace: &Keyspace) -> Result<bool> {
     has_keys(kv, keyspace.stored_range(&names::revisions_from(0))).await
 }
 
-/// Whether a range has at least one key.
+/// Whether a range has at least one key. A standby answers too.
 pub async fn has_keys(kv: &Kv, range: KeyRange) -> Result<bool> {
     // From the end: the newest revision is always there, while millions of older ones may have been removed.
-    let mut pages =
-        kv.scan(ScanOptions { limit: Some(1), keys_only: true, reverse: true, ..ScanOptions::of(range) });
+    let options = ReadOptions { read: OWN_STATE, deadline: None };
+    let mut pages = kv.scan(ScanOptions {
+        limit: Some(1),
+        keys_only: true,
+        reverse: true,
+        options,
+        ..ScanOptions::of(range)
+    });
     while let Some(page) = pages.try_next().await? {
         if !page.items.is_empty() {
             return Ok(true);

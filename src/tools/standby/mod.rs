@@ -1,5 +1,5 @@
 //! Keeps a second cluster, the *standby*, a few seconds behind a *source*. This is a client of both. The nodes of the
-//! standby refuse the writes of other clients (`server/keys/standby.rs`).
+//! standby refuse the writes and the fresh reads of other clients (`server/keys/standby.rs`).
 //!
 //! A *round* raises all shards of the source to one timestamp, reads the changes since the last round, and stores the
 //! newest version of each key with ordinary writes. Where the history of a shard is too short, it compares all keys.
@@ -11,6 +11,7 @@
 //! | [`target`] | writes to the standby, as long as no other process has taken over |
 //! | [`run`] | repeats rounds |
 //! | [`users`] | copies users and roles, beside the rounds |
+//! | [`closing`] | closes the source before a planned promotion, and opens it again |
 //! | [`promote`] | ends the copying |
 //! | [`reading`] | selects the timestamp for backups and exports of the standby |
 
@@ -18,5 +19,6 @@ pub mod source;
 pub mod target;
 pub mod run;
 pub mod users;
+pub mod closing;
 pub mod promote;
 pub mod reading;

@@ -16,8 +16,6 @@ use crate::standby::target::Target;
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// Rounds after which the standby has all earlier writes. The round in progress may have begun before them.
 const ROUNDS_TO_CATCH_UP: u64 = 2;
-/// Rounds without a write after which the source counts as unused.
-const QUIET_ROUNDS: u64 = 2;
 /// Failed rounds in a row after which their steps are no progress: they may store the same changes for ever.
 const FAILURES_MAX: u32 = 2;
 
@@ -32,27 +30,12 @@ pub async fn status(target: &Target) -> Result<(Progress, Duration)> {
 /// Waits until the standby has all writes that the source has acknowledged before this call. Returns false if the copying
 /// does not continue for the given time.
 pub async fn catch_up(target: &Target, patience: Duration) -> Result<bool> {
-    Ok(wait_for_rounds(target, ROUNDS_TO_CATCH_UP, patience).await?.is_some())
-}
-
-/// Whether clients still write to the source. Call it after [`catch_up`]. `None`: the copying does not continue.
-pub async fn is_source_written(target: &Target, patience: Duration) -> Result<Option<bool>> {
-    let waited = wait_for_rounds(target, QUIET_ROUNDS, patience).await?;
-    Ok(waited.map(|(before, after)| after.is_written_since(&before)))
-}
-
-/// The progress before and after some further rounds. `None`: the copying does not continue.
-async fn wait_for_rounds(
-    target: &Target,
-    rounds: u64,
-    patience: Duration,
-) -> Result<Option<(Progress, Progress)>> {
     let stored = target.stored().await?;
     let (first, mut claimed) = (stored.progress.ok_or_else(no_standby)?, stored.claimed);
     let (mut last, mut changed, mut failures) = (first.clone(), Instant::now(), 0);
-    while last.rounds < first.rounds + rounds {
+    while last.rounds < first.rounds + ROUNDS_TO_CATCH_UP {
         if last.is_promoted || changed.elapsed() >= patience {
-            return Ok(None);
+            return Ok(false);
         }
         sleep(LOOK_INTERVAL).await;
         let stored = target.stored().await?;
@@ -65,7 +48,7 @@ async fn wait_for_rounds(
         }
         last = now;
     }
-    Ok(Some((first, last)))
+    Ok(true)
 }
 
 /// Ends the copying, opens the keyspaces of etcd clients, and removes the keys of the standby. Can be repeated.

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio::try_join;
 
 use quorate_api::error::{Error, Result};
-use quorate_api::standby_record::{Progress, newest_of_clients};
-use quorate_base::types::keyspace::{Definition, in_etcd_keyspace};
+use quorate_api::standby_record::Progress;
+use quorate_base::types::keyspace::Definition;
 use quorate_base::types::request::KeyVersion;
 use quorate_base::types::{ClusterId, Key, KeyRange, Timestamp};
 use quorate_client::kv::ScanOptions;
@@ -38,8 +38,6 @@ const PAGES_WAITING_MAX: usize = 8;
 const MARK_WAIT: Duration = Duration::from_secs(2);
 /// Time between two attempts to mark the standby. They fail until the leader of placement is upgraded.
 const MARK_INTERVAL: Duration = Duration::from_secs(30);
-/// Deleted keys of a round that are looked up, to tell deletions of clients from the ends of times to live.
-const DELETIONS_CHECKED_MAX: usize = 4;
 
 /// Why a run has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -156,7 +154,6 @@ impl Run {
         }
         let ((), (pending, has_compared)) = collected?;
         self.source.speed_up();
-        self.standby.record_deletions(&pending).await?;
         self.standby.prepare(&self.source).await?;
         self.standby.target.store(pending).await?;
         let Standby { target, keyspaces, .. } = &mut self.standby;
@@ -218,8 +215,6 @@ impl Standby {
         let (mut pending, mut bytes, mut has_compared, mut saved) = (Vec::new(), 0, false, Instant::now());
         let mut empty_from = BTreeSet::new();
         while let Some(part) = found.recv().await {
-            let (Found::Changes(versions) | Found::All(_, versions, _)) = &part;
-            self.record_write(newest_of_clients(versions));
             let changes = match part {
                 Found::Changes(mut changes) => {
                     changes.dedup_by(|older, newer| older.key == newer.key);
@@ -268,28 +263,6 @@ impl Standby {
             empty_from.insert(rest.start);
         }
         Ok(is_empty)
-    }
-
-    fn record_write(&mut self, version: Timestamp) {
-        self.target.progress.written_at = self.target.progress.written_at.max(version);
-    }
-
-    /// Notices clients of the source that only delete keys. Called before the changes are stored.
-    async fn record_deletions(&mut self, changes: &[KeyVersion]) -> Result<()> {
-        let known = self.target.progress.written_at;
-        if known > self.target.progress.complete {
-            return Ok(());
-        }
-        let is_deletion =
-            |change: &&KeyVersion| change.value.is_none() && in_etcd_keyspace(&change.key).is_none();
-        let deletions: Vec<&KeyVersion> =
-            changes.iter().filter(is_deletion).take(DELETIONS_CHECKED_MAX).collect();
-        for deletion in deletions {
-            if deletion.version > known && self.target.is_permanent(&deletion.key).await? {
-                self.record_write(deletion.version);
-            }
-        }
-        Ok(())
     }
 
     /// Called between reading changes and storing them.

@@ -16,8 +16,9 @@ use quorate_base::types::access::AccessTable;
 use quorate_base::types::keyspace::Definition;
 use quorate_base::types::recovery::RECOVERY_SETTING;
 use quorate_base::types::request::KeyVersion;
+use quorate_base::types::standby::OWN_STATE;
 use quorate_base::types::{Key, KeyRange, Timestamp};
-use quorate_client::kv::ScanOptions;
+use quorate_client::kv::{ReadOptions, ScanOptions};
 use quorate_client::snapshot::Survey;
 use quorate_client::{Admin, Kv, Sender, Snapshots};
 
@@ -28,6 +29,9 @@ const SHARDS_AT_ONCE: usize = 64;
 /// Pages at once and the time for each, on ever slower links. With pages of 1 MiB, these need 17, 1.7 and 0.14 Mbit/s.
 const SLOW_PACES: [(usize, Duration); 3] =
     [(16, Duration::from_secs(8)), (4, Duration::from_secs(20)), (1, Duration::from_secs(60))];
+
+/// For keys of the standby, and of a source that may be closed or a standby itself.
+pub(super) const OWN_READ: ReadOptions = ReadOptions { read: OWN_STATE, deadline: None };
 
 /// A part of what a round has read. Each key is in one part only.
 #[derive(Debug)]
@@ -179,7 +183,7 @@ impl Source {
     }
 
     async fn read_all(&self, mut range: KeyRange, found: &mpsc::Sender<Found>) -> Result<()> {
-        let mut pages = self.kv.scan(ScanOptions::of(range.clone()));
+        let mut pages = self.kv.scan(ScanOptions { options: OWN_READ, ..ScanOptions::of(range.clone()) });
         while let Some(mut page) = self.with_permit(pages.try_next()).await? {
             let end = page.rest.as_ref().map(|rest| rest.start.clone()).or(range.end.clone());
             let read =

@@ -33,6 +33,7 @@ use quorate_client::{Admin, Kv, Sender};
 
 use crate::backup::etcd;
 use crate::backup::window::Window;
+use crate::standby::source::OWN_READ;
 
 /// Most keys in one write.
 const BATCH_KEYS_MAX: usize = 256;
@@ -117,7 +118,7 @@ impl Target {
         stored.map(|stored| Progress::decode(stored.as_bytes())).transpose()
     }
 
-    /// Tells the nodes to refuse the writes of other clients. Returns false if they were told before, or cannot be told yet.
+    /// Tells the nodes to refuse other clients. Returns false if they were told before, or cannot be told yet.
     pub async fn mark(&self) -> Result<bool> {
         match settings(&self.admin, None).await?.remove(SOURCE_SETTING) {
             Some(_) => Ok(false),
@@ -166,7 +167,7 @@ impl Target {
     pub async fn claim_etcd(&mut self, name: &KeyspaceName) -> Result<()> {
         let keyspace = Keyspace::for_etcd(name.clone());
         let key = keyspace.with_prefix(&names::compacted());
-        let mark = self.kv.get(key.clone(), ReadOptions::default()).await?.found;
+        let mark = self.kv.get(key.clone(), OWN_READ).await?.found;
         if etcd::has_revisions(&self.kv, &keyspace).await? {
             let reason = format!(
                 "etcd clients have used its keyspace {name}; create the standby anew, and keep them away"
@@ -180,7 +181,7 @@ impl Target {
         let mut operations = vec![Operation::Put { key, value: names::encode(&0_i64) }];
         // An earlier release has recorded it in the progress only.
         let newest = self.source_revision(name);
-        if self.kv.get(newest.key.clone(), ReadOptions::default()).await?.found.is_none() {
+        if self.kv.get(newest.key.clone(), OWN_READ).await?.found.is_none() {
             operations.push(newest.into_operation());
         }
         let marked = write(&self.kv, (read, operations)).await?;
@@ -299,12 +300,6 @@ impl Target {
         Ok(())
     }
 
-    /// Whether a key exists here without a time to live. Then only a client deletes it in the source.
-    pub async fn is_permanent(&self, key: &Key) -> Result<bool> {
-        let page = self.kv.scan(ScanOptions::of(KeyRange::of_key(key))).try_next().await?;
-        Ok(page.is_some_and(|page| !page.items.is_empty() && page.ttls.is_empty()))
-    }
-
     /// Divides changes into writes that probably concern one shard each.
     fn batches(&self, changes: Vec<KeyVersion>) -> Vec<Batch> {
         let mut batches: Vec<Batch> = Vec::new();
@@ -334,7 +329,8 @@ impl Target {
     /// they exist.
     pub async fn differences(&self, range: KeyRange, mut all: Vec<KeyVersion>) -> Result<Vec<KeyVersion>> {
         let mut here = BTreeSet::new();
-        let mut pages = self.kv.scan(ScanOptions { keys_only: true, ..ScanOptions::of(range) });
+        let mut pages =
+            self.kv.scan(ScanOptions { keys_only: true, options: OWN_READ, ..ScanOptions::of(range) });
         while let Some(page) = pages.try_next().await? {
             here.extend(page.items.into_iter().map(|item| item.key));
         }

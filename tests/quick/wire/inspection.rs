@@ -26,6 +26,7 @@ pub fn inspection() -> Inspection {
     (all.disk, all.refuses_puts, all.groups_lacking_replicas) = (Some(disk), true, 10);
     (all.history_held, all.read_time, all.backup_age, all.standby_behind) =
         (time(11), time(12), time(13), time(14));
+    all.closure = Some("closed".to_owned());
     all.sync_under_way = time(30);
     all.space_returns_in = time(31);
     all.expiring_tokens = vec![ExpiringToken { left_s: -32, user: "shop".to_owned() }];

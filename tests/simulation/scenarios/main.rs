@@ -6,6 +6,7 @@ use quorate_simulation as simulation;
 
 mod borders;
 mod calm;
+mod closure;
 mod contention;
 mod etcd_leases;
 mod expiry;

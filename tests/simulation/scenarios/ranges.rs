@@ -12,7 +12,7 @@ use quorate::types::keyspace::{Buckets, Keyspace, Layout};
 use quorate::types::overview::Arrangement;
 use quorate::types::report::RANGE_FEATURE_LEVEL;
 use quorate::types::request::{Mutation, Requirement};
-use quorate::types::standby::{PROGRESS_KEY, SOURCE_SETTING};
+use quorate::types::standby::{OWN_STATE, PROGRESS_KEY, SOURCE_SETTING};
 use quorate::types::transaction::{Attempt, Finish, Part, Prepare, Step, StepOutcome};
 use quorate::types::{Key, KeyRange, NodeId, RequestId, ShardId, Timestamp};
 use tokio::time::{Instant, sleep, timeout};
@@ -171,7 +171,10 @@ fn a_standby_refuses_a_write_with_a_range() {
         admin.arrange(mark, None).await.unwrap();
         sleep(SETTLED).await;
         let error = refusal(cluster, &kv, RANGE, &["c"]).await;
-        assert!(matches!(&error, Error::Invalid { field, .. } if field == "standby"), "{error}");
+        assert!(
+            matches!(&error, Error::Unavailable { reason, .. } if reason.contains("a standby")),
+            "{error}"
+        );
     });
 }
 
@@ -214,7 +217,9 @@ async fn refusal(cluster: &Cluster, kv: &Kv, range: KeyRange, keys: &'static [&'
         let mut replicas = opened.registry.shards().into_iter();
         assert!(replicas.all(|replica| replica.reader().row().undecided.is_empty()), "{node} after: {error}");
     }
-    let pages: Vec<_> = kv.scan(ScanOptions::of(RANGE)).try_collect().await.unwrap();
+    let options = ReadOptions { read: OWN_STATE, deadline: None };
+    let pages: Vec<_> =
+        kv.scan(ScanOptions { options, ..ScanOptions::of(RANGE) }).try_collect().await.unwrap();
     assert!(pages.iter().all(|page| page.items.is_empty()), "a key was stored: {error}");
     error
 }

@@ -48,6 +48,7 @@ pub fn inspection_out(inspection: Inspection) -> v1::InspectResponse {
         expiring_tokens: inspection.expiring_tokens.into_iter().map(encode_token).collect(),
         backup_age_ms: millis(inspection.backup_age),
         standby_behind_ms: millis(inspection.standby_behind),
+        closure: inspection.closure,
         groups_lacking_replicas: inspection.groups_lacking_replicas,
         times_deposed: inspection.times_deposed,
         conditional_writes: inspection.totals.conditional_writes,
@@ -85,6 +86,7 @@ pub fn inspection_of(message: v1::InspectResponse) -> Result<Inspection> {
     inspection.expiring_tokens = message.expiring_tokens.into_iter().map(decode_token).collect();
     inspection.backup_age = message.backup_age_ms.map(Duration::from_millis);
     inspection.standby_behind = message.standby_behind_ms.map(Duration::from_millis);
+    inspection.closure = message.closure;
     inspection.groups_lacking_replicas = message.groups_lacking_replicas;
     inspection.times_deposed = message.times_deposed;
     let shards = message.shards.into_iter().map(|sample| Ok((ShardId(sample.shard), decode_sample(sample)?)));

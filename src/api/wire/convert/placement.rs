@@ -250,6 +250,7 @@ pub fn report_reply_out(orders: ReportReply) -> v1::ReportResponse {
         feature_level,
         limits,
         is_standby,
+        closure,
         read_only_nodes,
         is_drained,
     } = orders;
@@ -276,6 +277,7 @@ pub fn report_reply_out(orders: ReportReply) -> v1::ReportResponse {
         user_rates: rates.collect(),
         limited_keyspaces: usage_out(limits.usage),
         is_standby,
+        closure,
         read_only_nodes: read_only_nodes.into_iter().map(|node| node.0).collect(),
         is_drained,
         feature_level,
@@ -310,6 +312,7 @@ pub fn report_reply_of(response: v1::ReportResponse) -> Result<ReportReply> {
         access: response.access.map(decode_stored_access),
         feature_level: response.feature_level,
         is_standby: response.is_standby,
+        closure: response.closure,
         read_only_nodes: response.read_only_nodes.into_iter().map(NodeId).collect(),
         is_drained: response.is_drained,
     })

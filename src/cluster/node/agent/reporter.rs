@@ -29,6 +29,7 @@ use crate::node::agent::health::NodeHealth;
 use crate::node::agent::loads::{ApplyTimes, LedShards};
 use crate::node::agent::stepper::StepQueue;
 use crate::node::members::access::Access;
+use crate::node::members::closure::ClosureMark;
 use crate::node::members::member_list::Members;
 use crate::node::members::standby::StandbyMark;
 use crate::node::placement::client::PlacementClient;
@@ -72,6 +73,8 @@ pub struct ReportSources {
     pub counted_bytes: watch::Receiver<BTreeMap<ShardId, u64>>,
     /// Receives whether the cluster is a standby.
     pub standby: Arc<StandbyMark>,
+    /// Receives whether the cluster is closed.
+    pub closure: Arc<ClosureMark>,
     /// Receives whether the node is being drained.
     pub fitness: Arc<FitnessTable>,
     pub clock: Clock,
@@ -212,6 +215,8 @@ impl Reporter {
             metrics::limited_keyspaces(&orders.limits.usage);
             self.reported.limits.send_replace(orders.limits);
             self.reported.standby.learn(orders.is_standby).await;
+            // After the mark of a standby, since a new node admits requests from here on.
+            self.reported.closure.learn(orders.closure).await;
             self.members.read_only().learn(orders.read_only_nodes).await;
             let changes = orders.changes;
             for shard in changes.shards {

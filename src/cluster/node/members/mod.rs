@@ -13,6 +13,7 @@
 //! | `identity.rs` | the data directory: its lock and the identity of the node |
 //! | `access.rs` | the users and roles that this node enforces |
 //! | `standby.rs` | whether the cluster is a standby |
+//! | `closure.rs` | whether the cluster is closed for the promotion of its standby |
 //! | `introductions.rs` | announces this node's address and start to the other nodes |
 //! | `formation_driver.rs` | forms the cluster at the first start |
 //! | `joining.rs` | joins an existing cluster |
@@ -32,6 +33,7 @@ pub mod identity_file;
 pub mod identity;
 pub mod access;
 pub mod standby;
+pub mod closure;
 pub mod introductions;
 pub mod formation_driver;
 pub mod joining;

@@ -26,6 +26,7 @@ use quorate_base::types::request::{
     Answered, KeyVersion, ReadKind, StoredValue, Write, WriteAnswer, WriteOutcome,
 };
 use quorate_base::types::shard::{Epoch, ShardDescriptor};
+use quorate_base::types::standby::OWN_STATE;
 use quorate_base::types::transaction::{Step, StepOutcome};
 use quorate_base::types::{Key, NodeId, Position, RequestId, Timestamp};
 use quorate_storage::mvcc::Seen;
@@ -518,7 +519,7 @@ impl Replica {
         let row = self.reader().row();
         let age_ms = self.inner.clock.wall_ms().saturating_sub(row.last_timestamp.wall_ms());
         scan.snapshot.is_none()
-            && scan.read == ReadKind::Linearizable
+            && matches!(scan.read, ReadKind::Linearizable | OWN_STATE)
             && age_ms > row.history_retention_ms / 10
     }
 

@@ -14,11 +14,12 @@ use serde_json::{Value as Json, json};
 use tokio::time::Instant;
 
 use quorate_api::error::Error;
+use quorate_api::standby_record::Closure;
 use quorate_api::wire::request::{GroupStatus, NodeStatus};
+use quorate_base::types::inspection::Inspection;
 use quorate_base::types::log::RaftRole;
 use quorate_base::types::node_condition::NodeCondition;
 use quorate_base::types::{GroupId, NodeId};
-use quorate_client::Admin;
 use quorate_client::admin::ClusterStatus;
 
 use crate::commands::admin::cluster::groups::{GroupView, Groups, leaderless, outage, without_majority};
@@ -27,7 +28,7 @@ use crate::commands::admin::nodes::Nodes;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{Failure, Retry};
 use crate::commands::common::render::{self, counted, table};
-use crate::standby::reading;
+use crate::standby::{closing, reading};
 
 pub(crate) use engines::engines_of;
 pub(crate) use relayed::RelayedNodes;
@@ -82,8 +83,17 @@ pub async fn status(args: StatusArgs, context: &Context) -> Result<(), Failure> 
                 None => reading::source_of(&admin).await,
                 Some(_) => None,
             };
-            let conditions = ask_conditions(&admin, &cluster, each, context).await;
-            print_status(&cluster, &conditions, &relayed, &groups, source, context)?;
+            let inspector = Inspector::new(&admin, &cluster, each, context);
+            let inspections = inspector.inspect_answering(cluster.nodes.keys().copied(), None).await;
+            let role = Role { source, closure: closing::closure_in(inspections.values()) };
+            print_status(
+                &cluster,
+                &conditions_of(&cluster, &inspections),
+                &relayed,
+                &groups,
+                &role,
+                context,
+            )?;
             // Not for scripts: with JSON, standard error is for the error object.
             if !context.is_json()
                 && leaderless(&groups).is_none()
@@ -101,16 +111,29 @@ pub async fn status(args: StatusArgs, context: &Context) -> Result<(), Failure> 
 /// For the nodes that have answered.
 type Conditions = BTreeMap<NodeId, NodeCondition>;
 
-async fn ask_conditions(
-    admin: &Admin,
-    cluster: &ClusterStatus,
-    each: Duration,
-    context: &Context,
-) -> Conditions {
-    let nodes = cluster.nodes.keys().copied();
-    let inspections =
-        Inspector::new(admin, cluster, each, context).inspect_answering(nodes.clone(), None).await;
-    nodes.map(|node| (node, condition_of(node, cluster, inspections.get(&node)))).collect()
+fn conditions_of(cluster: &ClusterStatus, inspections: &BTreeMap<NodeId, Inspection>) -> Conditions {
+    cluster.nodes.keys().map(|&node| (node, condition_of(node, cluster, inspections.get(&node)))).collect()
+}
+
+/// Why a cluster refuses clients, if it does.
+struct Role {
+    /// Set for a standby.
+    source: Option<String>,
+    closure: Option<Closure>,
+}
+
+impl Role {
+    /// What follows the id of the cluster.
+    fn remark(&self) -> String {
+        const REFUSAL: &str = "it refuses writes, and all reads except follower reads";
+        match (&self.closure, &self.source) {
+            (Some(closure), _) => {
+                format!(", {}: {REFUSAL}\n{}", closing::state_of(closure), closing::advice_for(closure))
+            }
+            (None, Some(source)) => format!(", a standby of cluster {source}: {REFUSAL}"),
+            (None, None) => String::new(),
+        }
+    }
 }
 
 type LoadedGroups = Result<(ClusterStatus, Groups), Failure>;
@@ -170,20 +193,22 @@ fn print_status(
     conditions: &Conditions,
     relayed: &RelayedNodes,
     groups: &Groups,
-    source: Option<String>,
+    role: &Role,
     context: &Context,
 ) -> Result<(), Failure> {
     if context.is_json() {
         let mut object = status_json(cluster, conditions, relayed, groups);
-        if let Some(source) = source {
-            object["standby_of"] = source.into();
+        if let Some(source) = &role.source {
+            object["standby_of"] = source.as_str().into();
+        }
+        if let Some(closure) = &role.closure {
+            object["closed_for"] = closure.standby.as_str().into();
         }
         return context.print_json(object);
     }
     context.environment.print(format!("{}\n", summary(cluster, conditions, groups)))?;
     if let Some(status) = cluster.nodes.values().next() {
-        let role = source.map(|source| format!(", a standby of cluster {source}: it refuses writes"));
-        context.environment.print(format!("cluster {}{}\n\n", status.cluster, role.unwrap_or_default()))?;
+        context.environment.print(format!("cluster {}{}\n\n", status.cluster, role.remark()))?;
     }
     context.environment.print(format!("{}\n\n", node_table(cluster, conditions)))?;
     context.environment.print(format!("{}\n", group_table(groups, &Nodes::seen(cluster))))?;

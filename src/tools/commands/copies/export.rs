@@ -13,7 +13,7 @@ use futures::stream::StreamExt;
 use quorate_base::types::command::shell_word;
 use quorate_base::types::keyspace::{Keyspace, KeyspaceName, Layout, outside_etcd};
 use quorate_base::types::request::{KeyVersion, ReadKind};
-use quorate_base::types::standby::is_internal_key;
+use quorate_base::types::standby::{OWN_STATE, is_internal_key};
 use quorate_base::types::{Key, KeyRange, Timestamp, Ttl};
 use quorate_client::Snapshots;
 use quorate_client::kv::{ReadOptions, ScanOptions};
@@ -95,6 +95,8 @@ pub struct ExportArgs {
     follower: bool,
     #[command(flatten)]
     encoding: EncodingArgs,
+    #[arg(skip)]
+    is_of_standby: bool,
 }
 
 impl ExportArgs {
@@ -103,6 +105,14 @@ impl ExportArgs {
         match self.at {
             Some(Moment::At(at)) => Some(at),
             Some(Moment::Now | Moment::Ago(_) | Moment::Date(_)) | None => None,
+        }
+    }
+
+    fn read_kind(&self) -> ReadKind {
+        match (self.follower, self.is_of_standby) {
+            (true, _) => ReadKind::Follower,
+            (false, true) => OWN_STATE,
+            (false, false) => ReadKind::Linearizable,
         }
     }
 
@@ -126,6 +136,7 @@ pub async fn run(mut args: ExportArgs, context: &Context) -> Result<(), Failure>
     let range = args.range.range(&args.encoding)?;
     let scope = Scope::of(&args, range, context).await?;
     let mut range = scope.stored_range();
+    args.is_of_standby = reading::is_standby(&context.kv()?, &context.admin()?, &range).await;
     if let Some(at) = end_of_round(&args, &range, context).await? {
         args.at = Some(Moment::At(at));
     }
@@ -190,11 +201,16 @@ async fn end_of_round(
 ) -> Result<Option<Timestamp>, Failure> {
     let (kv, admin) = (context.kv()?.outlasting_overload(), context.admin()?);
     let is_latest = args.at.map_or(!args.follower && !args.resume, |at| at == Moment::Now);
-    if !is_latest || !reading::is_standby(&kv, &admin, range).await {
+    if !is_latest || !args.is_of_standby {
         return Ok(None);
     }
     let reason = match reading::end_of_round(&kv, &admin, range).await {
-        Ok(Some(at)) => return Ok(Some(at)),
+        Ok(Some(at)) => {
+            if let Some(complete) = reading::stale_since(&kv, at, kv.clock(range.clone()).await?).await? {
+                context.environment.notify(reading::stale_reason(complete));
+            }
+            return Ok(Some(at));
+        }
         Ok(None) => reading::MIXED.to_owned(),
         Err(error) => format!("the export can have a part of a round of the standby: {error}"),
     };
@@ -217,7 +233,7 @@ async fn copy(
     let kv = context.kv()?.outlasting_overload().for_one_cluster();
     let snapshots = Snapshots::new(kv.clone(), context.admin()?);
     let mut pages = stream::iter(parts).flat_map(|part| {
-        let read = if args.follower { ReadKind::Follower } else { ReadKind::Linearizable };
+        let read = args.read_kind();
         let options = ScanOptions { options: ReadOptions { read, deadline: None }, ..ScanOptions::of(part) };
         match args.timestamp() {
             Some(at) => snapshots.scan(options, at),

@@ -27,5 +27,7 @@ pub mod restore;
 pub mod backup_run;
 pub mod backup;
 mod standby_users;
+mod standby_common;
+mod standby_promote;
 pub mod standby;
 pub mod etcd;

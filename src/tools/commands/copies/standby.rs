@@ -1,29 +1,18 @@
 //! `quorate standby`: keeps a second cluster a few seconds behind the first one, and promotes it.
 
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use serde_json::{Value as Json, json};
+use serde_json::json;
 
 use quorate_api::error::Error;
 use quorate_api::standby_record::Progress;
-use quorate_api::wire::channel::GrpcChannel;
-use quorate_api::wire::request::Channel;
-use quorate_api::wire::tls::directory::ClientTls;
-use quorate_api::wire::tls::name::TlsName;
 use quorate_base::types::{ClusterId, Timestamp};
-use quorate_client::endpoints::Endpoints;
-use quorate_client::{Admin, Sender, sender};
 
-use crate::backup::catalog::time_of;
-use crate::backup::etcd::stays_closed;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
-use crate::commands::common::global::parse_time;
-use crate::commands::common::token::Token;
-use crate::commands::common::{text, token};
+use crate::commands::copies::standby_common::{SourceArgs, complete, object};
+use crate::commands::copies::standby_promote::{self, PromoteArgs, ReopenArgs};
 use crate::commands::copies::{gauges, standby_users};
 use crate::standby::promote;
 use crate::standby::run::{Ended, Run};
@@ -31,7 +20,7 @@ use crate::standby::source::Source;
 use crate::standby::target::Target;
 use crate::standby::users::{UserCopier, UsersRecord};
 
-/// `quorate standby`. `--endpoints` names the standby.
+/// `quorate standby`. `--endpoints` names the standby, except for `reopen`.
 #[derive(Debug, Subcommand)]
 pub enum StandbyCommand {
     /// Copy all changes of another cluster into this one, until it is promoted
@@ -41,6 +30,8 @@ pub enum StandbyCommand {
     Status,
     /// End the copying, so that clients can use the standby
     Promote(PromoteArgs),
+    /// Open a source again that a planned promotion has closed
+    Reopen(ReopenArgs),
 }
 
 #[derive(Debug, Args)]
@@ -54,19 +45,10 @@ source has lost. Promote or back up the standby, or run the command once with --
 
 Example:
   quorate standby run --source eu1:7400,eu2:7400 --endpoints us1:7400,us2:7400")]
+#[command(mut_arg("source", |source| source.required(true)))]
 pub struct RunArgs {
-    /// Nodes of the cluster that is copied
-    #[arg(long, value_name = "HOST:PORT", required = true)]
-    source: Vec<Endpoints>,
-    /// Like --tls-dir, for the source
-    #[arg(long, value_name = "DIR")]
-    source_tls_dir: Option<PathBuf>,
-    /// Like --tls-name, for the source
-    #[arg(long, value_name = "NAME", requires = "source_tls_dir")]
-    source_tls_name: Option<TlsName>,
-    /// Like --access-token-file, for the source
-    #[arg(long, value_name = "FILE", value_parser = token::read, requires = "source_tls_dir")]
-    source_access_token_file: Option<Token>,
+    #[command(flatten)]
+    source: SourceArgs,
     /// Also copy users and roles, every 10 seconds. They replace those of the same name. Needs the level admin in the
     /// standby, and for passwords in the source too
     #[arg(long)]
@@ -79,63 +61,25 @@ pub struct RunArgs {
     accept_recovery: bool,
 }
 
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Waits until the standby has all writes of the source, so stop its clients first. If the copying has
-stopped, because the source or `standby run` is lost, promotes the standby as it is and prints the time
-up to which it is complete. A promotion cannot be undone. The standby accepts writes from then on.
-
-Example:
-  quorate standby promote --endpoints us1:7400 --planned
-  quorate standby promote --endpoints us1:7400")]
-pub struct PromoteArgs {
-    /// Change nothing unless the standby has all writes of the source, and no client still writes there
-    #[arg(long)]
-    planned: bool,
-    /// With --planned: promote although clients still write to the source. Their later writes are lost
-    #[arg(long, requires = "planned")]
-    force: bool,
-    /// The copying counts as stopped after this time without progress
-    #[arg(long, value_name = "TIME", value_parser = parse_time, default_value = "10s")]
-    wait: Duration,
-}
-
 pub async fn run(command: StandbyCommand, context: &Context) -> Result<(), Failure> {
-    if let StandbyCommand::Run(RunArgs { source, source_tls_dir: None, .. }) = &command {
-        source
-            .iter()
-            .try_for_each(|some| some.check_plaintext("--source-tls-dir"))
-            .map_err(Failure::bad_input)?;
-    }
-
-    let cluster = context.admin()?.status(None).await?.cluster;
-    let target = Target::new(context.sender_of(cluster, context.endpoints())?);
     match command {
-        StandbyCommand::Run(args) => copy(&args, (target, cluster), context).await,
-        StandbyCommand::Status => status(&target, context).await,
-        StandbyCommand::Promote(args) => promote(&args, target, context).await,
+        StandbyCommand::Run(args) => {
+            args.source.check()?;
+            copy(&args, connect(context).await?, context).await
+        }
+        StandbyCommand::Status => status(&connect(context).await?.0, context).await,
+        StandbyCommand::Promote(args) => {
+            args.check()?;
+            standby_promote::promote(&args, connect(context).await?, context).await
+        }
+        StandbyCommand::Reopen(args) => standby_promote::reopen(&args, context).await,
     }
 }
 
-impl RunArgs {
-    /// A client that refuses other clusters, since the source could be created anew at the same address.
-    async fn source(&self, context: &Context) -> Result<(Source, ClusterId), Error> {
-        let tls = self.source_tls_dir.as_deref().map(|dir| ClientTls::of(dir, self.source_tls_name.clone()));
-        let channel: Arc<dyn Channel> = Arc::new(match (tls, &self.source_access_token_file) {
-            (None, _) => GrpcChannel::of_client(),
-            (Some(tls), None) => GrpcChannel::of_client_with_tls(tls),
-            (Some(tls), Some(token)) => GrpcChannel::with_token(tls, token.shared.clone()),
-        });
-        let sender = |cluster| {
-            let endpoints = self.source.iter().flat_map(Endpoints::addresses).collect();
-            let options =
-                sender::Options { deadline: context.timeout(), cluster, ..sender::Options::default() };
-            Sender::new(Arc::clone(&channel), endpoints, Arc::new(context.environment.ids()), options)
-                .map(Arc::new)
-        };
-        let cluster = Admin::new(sender(None)?).status(None).await?.cluster;
-        Ok((Source::new(sender(Some(cluster))?), cluster))
-    }
+/// The standby, and its id.
+async fn connect(context: &Context) -> Result<(Target, ClusterId), Failure> {
+    let cluster = context.admin()?.status(None).await?.cluster;
+    Ok((Target::new(context.sender_of(cluster, context.endpoints())?), cluster))
 }
 
 async fn copy(
@@ -143,8 +87,8 @@ async fn copy(
     (target, standby): (Target, ClusterId),
     context: &Context,
 ) -> Result<(), Failure> {
-    let source =
-        args.source(context).await.map_err(|error| Failure::from(error).with_context("the source"))?;
+    let (sender, cluster) = args.source.connect(context).await?;
+    let source = (Source::new(sender), cluster);
     if source.1 == standby {
         return Err(Failure::bad_input(
             "--source and --endpoints name the same cluster; nothing was changed",
@@ -240,60 +184,4 @@ async fn status(target: &Target, context: &Context) -> Result<(), Failure> {
     let users = UsersRecord::read(target).await;
     object["users_compared"] = standby_users::compared_at(&users).into();
     context.print_result(object, &(line + &standby_users::remark(&users, context)))
-}
-
-async fn promote(args: &PromoteArgs, mut target: Target, context: &Context) -> Result<(), Failure> {
-    let has_caught_up = promote::catch_up(&target, args.wait).await?;
-    let users =
-        if has_caught_up { UsersRecord::read_next(&target).await } else { UsersRecord::read(&target).await };
-    let was_promoted = promote::status(&target).await?.0.is_promoted;
-    if args.planned && !was_promoted {
-        check_planned(args, &target, has_caught_up).await?;
-    }
-    let (progress, closed) =
-        promote::promote(&mut target).await.map_err(|error| Failure::from(error).of_several_requests())?;
-    for name in &closed {
-        context.environment.notify(stays_closed(name));
-    }
-    let loss = match (has_caught_up, progress.has_later) {
-        (true, _) => "it has all writes that the source acknowledged before this command",
-        (false, false) => "later writes to the source are missing",
-        (false, true) => "of later writes to the source, some are there and others are missing",
-    };
-    let mut object = object(&progress);
-    object["caught_up"] = has_caught_up.into();
-    object["users_compared"] = standby_users::compared_at(&users).into();
-    let users = if was_promoted { String::new() } else { standby_users::remark(&users, context) };
-    context.print_result(object, &format!("promoted: {}; {loss}{users}", complete(&progress)))
-}
-
-/// Refuses a promotion that could lose writes.
-async fn check_planned(args: &PromoteArgs, target: &Target, has_caught_up: bool) -> Result<(), Failure> {
-    let is_written = match (has_caught_up, args.force) {
-        (false, _) => None,
-        (true, true) => return Ok(()),
-        (true, false) => promote::is_source_written(target, args.wait).await?,
-    };
-    match is_written {
-        Some(false) => Ok(()),
-        Some(true) => Err(Failure::error(
-            "clients still write to the source, and their writes would be lost; nothing was changed; stop them, or add \
-             --force",
-        )),
-        None => Err(Failure::error(
-            "the copying has stopped, so writes could be lost; nothing was changed; check `standby run`",
-        )),
-    }
-}
-
-fn complete(progress: &Progress) -> String {
-    format!("complete up to {}", time_of(progress.complete))
-}
-
-fn object(progress: &Progress) -> Json {
-    let complete = Some(progress.complete).filter(|at| *at != Timestamp::ZERO);
-    json!({
-        "source": progress.source, "time": complete.map(time_of), "timestamp": complete.map(text::timestamp),
-        "has_later_writes": progress.has_later, "promoted": progress.is_promoted,
-    })
 }

@@ -7,6 +7,7 @@ use quorate_base::types::NodeId;
 /// The kinds of problems, the worst first. A cause stands before its effects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
+    ClusterClosed,
     NoMajority,
     StalledDisk,
     UnreachableNodePort,
@@ -48,6 +49,7 @@ impl Kind {
     /// The name in JSON, which never changes.
     pub(super) fn as_str(self) -> &'static str {
         match self {
+            Kind::ClusterClosed => "cluster_closed",
             Kind::NoMajority => "no_majority",
             Kind::StalledDisk => "stalled_disk",
             Kind::UnreachableNodePort => "unreachable_node_port",

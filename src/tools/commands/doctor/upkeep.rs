@@ -12,6 +12,7 @@ use crate::commands::admin::cluster::groups::named;
 use crate::commands::common::text;
 use crate::commands::doctor::finding::{Finding, Kind, bytes, rough};
 use crate::commands::doctor::observations::Observations;
+use crate::standby::closing;
 
 /// Two intervals of daily backups.
 const BACKUP_AGE_MAX: Duration = Duration::from_secs(2 * 86_400);
@@ -33,6 +34,7 @@ pub(super) fn findings(seen: &Observations) -> Vec<Finding> {
         shards_ahead(seen),
         tokens(seen),
         pause(seen),
+        closure(seen),
         standby(seen),
         backup(seen),
         versions(seen),
@@ -155,6 +157,17 @@ fn tokens(seen: &Observations) -> Option<Finding> {
 fn expiry(left_s: i64) -> String {
     let time = rough(Duration::from_secs(left_s.unsigned_abs()));
     if left_s < 0 { format!("expired {time} ago") } else { format!("expires in {time}") }
+}
+
+fn closure(seen: &Observations) -> Option<Finding> {
+    let closure = closing::closure_in(seen.inspections().into_values())?;
+    Some(Finding {
+        kind: Kind::ClusterClosed,
+        nodes: Vec::new(),
+        summary: format!("This cluster is {}.", closing::state_of(&closure)),
+        evidence: "It refuses writes, watches, and all reads except follower reads.".to_owned(),
+        next_step: closing::advice_for(&closure).to_owned(),
+    })
 }
 
 fn standby(seen: &Observations) -> Option<Finding> {

@@ -249,7 +249,7 @@ class PutMany:
 def _is_caused_by_a_pair(error: QuorateError) -> bool:
     """Whether the other pairs of a refused write can be stored.
 
-    A standby, for example, refuses all writes as invalid, and names no key or value.
+    A standby of 0.10.0, for example, refuses all writes as invalid, and names no key or value.
     """
     if isinstance(error, Invalid) and error.reason == "INVALID":
         return error.field.endswith(("key", "value"))
