@@ -6,6 +6,8 @@
 //!
 //! `tests/upgrade` builds the earlier release and sets `QUORATE_EARLIER` to its path.
 
+mod standby;
+
 use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::sync::Arc;
