@@ -35,5 +35,5 @@ impl Ttl {
     }
 }
 
-/// A time to live up to this one begins again at a new leader. The rest of a longer one depends on the clocks.
+/// A time to live up to this one never depends on the wall clocks. A new leader may take the rest of a longer one from them.
 pub const RESTARTED_MAX: Duration = Duration::from_secs(600);

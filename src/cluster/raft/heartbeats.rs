@@ -191,6 +191,11 @@ impl Group {
         self.leading().is_ok() || self.inner.leader_messages().is_heard
     }
 
+    /// Whether the last message of the leader was a quiet heartbeat. Only a leader that a majority answers sends these.
+    pub fn has_quiet_leader(&self) -> bool {
+        self.inner.leader_messages().is_quiet()
+    }
+
     /// Sends a heartbeat of a leader in this term. Returns the heartbeats that the caller must send, together with
     /// the heartbeats of other groups. Called once per heartbeat interval. Does not wait.
     fn heartbeat_tick(&self, term: u64) -> Vec<(NodeId, QuietHeartbeat)> {

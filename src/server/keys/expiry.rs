@@ -17,12 +17,14 @@ use quorate_api::error::{Error, Result};
 use quorate_base::env::rng::Randomness;
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::{TaskResult, offload, spawn};
+use quorate_base::injected::is_injected;
 use quorate_base::telemetry::metrics;
 use quorate_base::types::request::{KeyCondition, Mutation, Write, WriteAnswer, WriteKind};
 use quorate_base::types::{Key, KeyRange, ReplicaId, RequestId, Timestamp};
 use quorate_cluster::node::replicas::replica::Replica;
 use quorate_storage::shard::Row;
-use quorate_storage::shard::expiry::{Expiries, TimesLeft};
+use quorate_storage::shard::ages::{Look, NodeAges, Service};
+use quorate_storage::shard::expiry::{Age, Expiries};
 use quorate_storage::shard::recent::NewVersion;
 
 use crate::host::Host;
@@ -43,11 +45,9 @@ const WRITE_KEYS_MAX: usize = 500;
 const WRITE_KEY_BYTES_MAX: usize = 64 * 1024;
 /// Deletions that take longer are repeated.
 const DELETION_MAX: Duration = Duration::from_secs(2);
-/// How long the counts of a shard wait for the shard that has taken its keys. Unless this node leads that one, they are dropped.
-const PASSED_ON_FOR: Duration = Duration::from_secs(5);
 
-/// The counts of the keys that shards have lost in splits and merges, each with the time of that.
-type PassedOn = Arc<Mutex<Vec<(Instant, TimesLeft)>>>;
+/// Only [`run`] changes them.
+type SharedAges = Arc<Mutex<NodeAges>>;
 
 /// A replica, and the term in which it leads.
 type Leadership = (ReplicaId, u64);
@@ -55,10 +55,16 @@ type Leadership = (ReplicaId, u64);
 /// Runs until the node stops. Only a shard that has had expiring keys gets a task.
 pub(crate) async fn run(node: HostCell, stop: CancellationToken) -> TaskResult {
     let mut shards: BTreeMap<Leadership, LedShard> = BTreeMap::new();
-    let passed_on = PassedOn::default();
+    let ages = SharedAges::default();
+    let mut looked = Instant::now();
     while stop.run_until_cancelled(sleep(TICK)).await.is_some() {
         let Ok(host) = node.get() else { continue };
-        passed_on.locked().retain(|(since, _)| since.elapsed() < PASSED_ON_FOR);
+
+        let looks: Vec<Look> =
+            host.replicas.registry.shards_where(Replica::is_filled).iter().map(look_at).collect();
+        // After the looks, so that no time before a version was applied counts for it.
+        let previous = std::mem::replace(&mut looked, Instant::now());
+        ages.locked().observe(&looks, (looked - previous).min(COUNTED_MAX));
 
         let mut before = std::mem::take(&mut shards);
         let mut overdue = Vec::new();
@@ -66,7 +72,7 @@ pub(crate) async fn run(node: HostCell, stop: CancellationToken) -> TaskResult {
             let Ok(term) = replica.group().leading() else { continue };
             let leadership = (replica.group().replica(), term);
             let id = replica.group().id().as_shard();
-            let shard = LedShard::next(before.remove(&leadership), &node, replica, &passed_on).await?;
+            let shard = LedShard::next(before.remove(&leadership), &node, replica, &ages).await?;
             overdue.extend(shard.overdue().map(|time| (id, time)));
             shards.insert(leadership, shard);
         }
@@ -76,6 +82,26 @@ pub(crate) async fn run(node: HostCell, stop: CancellationToken) -> TaskResult {
         *host.diagnostics.expiry_overdue.locked() = longest;
     }
     Ok(())
+}
+
+fn look_at(replica: &Replica) -> Look {
+    let group = replica.group();
+    let service = if !group.is_served(SILENCE_MAX) {
+        Service::Missing
+    } else if replica.leads() || group.has_quiet_leader() {
+        Service::Confirmed
+    } else {
+        Service::Heard
+    };
+
+    let row = replica.reader().row();
+    Look {
+        replica: group.replica(),
+        bounds: row.descriptor.epoch.bounds,
+        range: row.descriptor.range.clone(),
+        last: row.last_timestamp,
+        service,
+    }
 }
 
 enum LedShard {
@@ -90,7 +116,7 @@ impl LedShard {
         before: Option<LedShard>,
         node: &HostCell,
         replica: Replica,
-        passed_on: &PassedOn,
+        ages: &SharedAges,
     ) -> Result<LedShard, JoinError> {
         let seen = match before {
             Some(LedShard::Expiring { task, overdue_ms }) if !task.is_finished() => {
@@ -103,7 +129,7 @@ impl LedShard {
         Ok(match seen.map(|seen| replica.reader().expiring_since(seen)) {
             Some((Some(new), added)) if new.is_empty() => LedShard::Permanent(added),
             Some(_) | None => {
-                let count = ShardCount::new(replica, Arc::clone(passed_on));
+                let count = ShardCount::new(replica, Arc::clone(ages));
                 let overdue_ms = Arc::clone(&count.overdue_ms);
                 let task = AbortOnDropHandle::new(spawn(expire(node.clone(), count, seen)));
                 LedShard::Expiring { task, overdue_ms }
@@ -124,20 +150,20 @@ struct ShardCount {
     /// The range of the shard at the last look.
     range: KeyRange,
     looked: Instant,
-    passed_on: PassedOn,
+    ages: SharedAges,
     /// See [`Expiries::overdue`].
     overdue_ms: Arc<AtomicU64>,
 }
 
 impl ShardCount {
-    fn new(replica: Replica, passed_on: PassedOn) -> ShardCount {
+    fn new(replica: Replica, ages: SharedAges) -> ShardCount {
         let range = replica.reader().descriptor().range;
         ShardCount {
             replica,
             expiries: Expiries::default(),
             range,
             looked: Instant::now(),
-            passed_on,
+            ages,
             overdue_ms: Arc::default(),
         }
     }
@@ -145,7 +171,7 @@ impl ShardCount {
     /// Counts the time since the last look, and begins that of new versions. Returns the number of all changes.
     async fn look(&mut self, seen: Option<u64>) -> Result<u64> {
         let searched = self.replica.reader().descriptor().range;
-        let (versions, added) = new_versions(&self.replica, seen).await?;
+        let (versions, added) = new_versions(&self.replica, &self.ages, seen).await?;
 
         // After the search, so that no time before a version was applied counts for it.
         let previous = std::mem::replace(&mut self.looked, Instant::now());
@@ -154,23 +180,12 @@ impl ShardCount {
         }
         versions.into_iter().for_each(|(version, age)| self.expiries.begin(version, age));
 
-        let mut passed_on = self.passed_on.locked();
-        passed_on.iter_mut().for_each(|(_, times)| self.expiries.continue_from(times, &searched));
         let range = self.replica.reader().descriptor().range;
         if range != self.range || range != searched {
-            passed_on.push((self.looked, self.expiries.take_where(|key| !range.contains(key))));
+            self.expiries.keep_only(&range);
             self.range = range;
         }
         Ok(added)
-    }
-}
-
-impl Drop for ShardCount {
-    /// A shard that ends while it is frozen was probably absorbed by its neighbor.
-    fn drop(&mut self) {
-        if self.replica.reader().row().frozen().is_some() {
-            self.passed_on.locked().push((Instant::now(), self.expiries.take_where(|_| true)));
-        }
     }
 }
 
@@ -196,16 +211,28 @@ async fn expire(node: HostCell, mut count: ShardCount, mut seen: Option<u64>) ->
 }
 
 /// The versions with a time to live after the first `seen` changes, with their ages, and the number of all changes.
-async fn new_versions(replica: &Replica, seen: Option<u64>) -> Result<(Vec<(NewVersion, Duration)>, u64)> {
+async fn new_versions(
+    replica: &Replica,
+    ages: &SharedAges,
+    seen: Option<u64>,
+) -> Result<(Vec<(NewVersion, Age)>, u64)> {
     if let Some((Some(new), added)) = seen.map(|seen| replica.reader().expiring_since(seen)) {
-        return Ok((new.into_iter().map(|version| (version, Duration::ZERO)).collect(), added));
+        return Ok((new.into_iter().map(|version| (version, Age::default())).collect(), added));
     }
+
     let (reader, added) = (replica.reader().clone(), replica.reader().changes_added());
     let all = offload(move || reader.expiring()).await.map_err(|error| Error::Internal(error.0))?;
+    if all.is_empty() {
+        return Ok((Vec::new(), added));
+    }
+
+    let ages = ages.locked().of(&replica.reader().descriptor().range);
     let now_ms = replica.time_ago(Duration::ZERO).wall_ms();
     let with_age = |found: NewVersion| {
-        let age = Duration::from_millis(now_ms.saturating_sub(found.version.wall_ms()));
-        (found, age)
+        let by_clock = Duration::from_millis(now_ms.saturating_sub(found.version.wall_ms()));
+        let counted =
+            if is_injected("key-begins-again") { Duration::ZERO } else { ages.of(&found.key, found.version) };
+        (found, Age { counted, by_clock })
     };
     Ok((all.into_iter().map(with_age).collect(), added))
 }

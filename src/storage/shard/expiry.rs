@@ -9,12 +9,13 @@
 //!   would end a lock while its holder still uses it.
 //! - **Time counts only while a majority answers the leader.** Otherwise all locks would end after a pause of all nodes,
 //!   before their holders can renew them.
-//! - **A new leader gives a key at most [`RESTARTED_MAX`] more.** Otherwise a key with a long time to live might never end.
+//! - **A new leader continues from when its node applied the version** (`ages.rs`), also after a split or a merge. Otherwise a
+//!   key would outlive any number of moves. A node that was restarted since gives a short time to live in full.
+//! - **A new leader gives a key at most [`RESTARTED_MAX`] more than its timestamp shows.** Otherwise restarts could keep a key
+//!   with a long time to live from ever ending.
 //! - **Keys with different times to live take turns.** Otherwise a lock would wait behind all expired keys of a cache.
-//! - **After a split or a merge, a node continues its own count** ([`TimesLeft`]). Otherwise each would begin all times again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Bound;
 use std::time::Duration;
 
 use quorate_base::codec::layout;
@@ -48,9 +49,14 @@ struct Expiry {
     queue: u32,
 }
 
-/// The time that was left to versions when they left their shard.
-#[derive(Debug, Default)]
-pub struct TimesLeft(BTreeMap<Key, (Timestamp, Duration)>);
+/// How long ago a version was written.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Age {
+    /// What this node has counted. Never too high.
+    pub counted: Duration,
+    /// What its timestamp says. Wrong if a clock is wrong.
+    pub by_clock: Duration,
+}
 
 impl Expiries {
     /// Whether no key is waiting for its end.
@@ -63,38 +69,23 @@ impl Expiries {
         self.counted += passed;
     }
 
-    /// Begins the time of a version, unless it is running. `age` is how long ago it was made, as far as that is known.
-    pub fn begin(&mut self, NewVersion { key, version, ttl }: NewVersion, age: Duration) {
+    /// Begins the time of a version, unless it is running.
+    pub fn begin(&mut self, NewVersion { key, version, ttl }: NewVersion, age: Age) {
         let is_known = self.keys.get(&key).is_some_and(|known| known.version >= version);
         let Some(ttl) = ttl.filter(|_| !is_known) else {
             return;
         };
-        let left = ttl.duration().saturating_sub(age).max(ttl.duration().min(RESTARTED_MAX));
+
+        let left_by_clock = ttl.duration().saturating_sub(age.by_clock).max(RESTARTED_MAX);
+        let left = ttl.duration().saturating_sub(age.counted).min(left_by_clock);
         let end = self.counted + if is_injected("key-expires-early") { left / 2 } else { left };
         self.set(key, Expiry { version, end, queue: queue_of(ttl) });
     }
 
-    /// Removes the keys that the shard has lost.
-    pub fn take_where(&mut self, is_lost: impl Fn(&Key) -> bool) -> TimesLeft {
-        self.queues.values_mut().for_each(|queue| queue.retain(|(_, key)| !is_lost(key)));
-        let lost = self.keys.extract_if(.., |key, _| is_lost(key));
-        TimesLeft(lost.map(|(key, it)| (key, (it.version, it.end.saturating_sub(self.counted)))).collect())
-    }
-
-    /// Takes the times of the keys in the shard's range. They apply only to the same version.
-    pub fn continue_from(&mut self, times: &mut TimesLeft, range: &KeyRange) {
-        let bounds = (
-            Bound::Included(range.start.clone()),
-            range.end.clone().map_or(Bound::Unbounded, Bound::Excluded),
-        );
-        for (key, (version, left)) in times.0.extract_if(bounds, |_, _| true) {
-            let end = self.counted + left;
-            if let Some(known) =
-                self.keys.get(&key).filter(|known| known.version == version && end < known.end)
-            {
-                self.set(key, Expiry { end, ..*known });
-            }
-        }
+    /// Forgets the keys that the shard has lost.
+    pub fn keep_only(&mut self, range: &KeyRange) {
+        self.queues.values_mut().for_each(|queue| queue.retain(|(_, key)| range.contains(key)));
+        self.keys.retain(|key, _| range.contains(key));
     }
 
     /// The versions whose time is over: the earliest one of each queue in turn.
@@ -176,7 +167,7 @@ mod tests {
 
     fn begin(expiries: &mut Expiries, (key, version): (&'static str, u64), ttl_s: u32, age_s: u64) {
         let new = NewVersion { key: key.into(), version: Timestamp(version), ttl: Ttl::from_seconds(ttl_s) };
-        expiries.begin(new, Duration::from_secs(age_s));
+        expiries.begin(new, Age { counted: Duration::ZERO, by_clock: Duration::from_secs(age_s) });
     }
 
     fn due_after(expiries: &mut Expiries, seconds: u64) -> String {
@@ -200,20 +191,15 @@ mod tests {
     }
 
     #[test]
-    fn the_count_of_another_shard_continues_only_for_the_same_version() {
-        let mut parent = Expiries::default();
-        ["left", "renewed", "same"].into_iter().for_each(|key| begin(&mut parent, (key, 1), 10, 0));
-        assert_eq!(due_after(&mut parent, 7), "");
-
-        let mut child = Expiries::default();
-        begin(&mut child, ("renewed", 2), 10, 0);
-        begin(&mut child, ("same", 1), 10, 0);
-        let range = KeyRange { start: "m".into(), end: None };
-        child.continue_from(&mut parent.take_where(|key| range.contains(key)), &range);
-
-        assert_eq!(due_after(&mut child, 2), "");
-        assert_eq!(due_after(&mut child, 1), "same@1");
-        assert_eq!(due_after(&mut parent, 3), "left@1");
+    fn a_new_leader_continues_the_count_of_its_node() {
+        let mut expiries = Expiries::default();
+        for (key, ttl_s, counted_s) in [("session", 10, 7), ("cache", 3_600, 3_590)] {
+            let new = NewVersion { key: key.into(), version: Timestamp(1), ttl: Ttl::from_seconds(ttl_s) };
+            expiries.begin(new, Age { counted: Duration::from_secs(counted_s), by_clock: Duration::MAX });
+        }
+        assert_eq!(due_after(&mut expiries, 2), "");
+        assert_eq!(due_after(&mut expiries, 7), "session@1");
+        assert_eq!(due_after(&mut expiries, 1), "session@1 cache@1");
     }
 
     #[test]

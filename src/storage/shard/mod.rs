@@ -57,6 +57,7 @@ mod short_reads;
 pub mod watch;
 mod timeline;
 pub mod catch_up;
+pub mod ages;
 pub mod expiry;
 pub mod repetition;
 pub mod measure;

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::contention::{leader_of, three_shards};
 use crate::levels::simulated;
-use crate::time_limits::{NODES, clients};
+use crate::time_limits::{NODES, clients, kill, let_lead};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -40,6 +40,48 @@ fn splits_and_a_merge_do_not_begin_a_time_to_live_again() {
         assert!(exists(&kv, "z").await, "the key has expired early");
         sleep(3 * SECOND).await;
         assert!(!exists(&kv, "z").await, "the time has begun again");
+    });
+}
+
+#[test]
+fn transfers_and_a_failover_do_not_begin_a_time_to_live_again() {
+    simulated(async |cluster| {
+        let (kv, admin) = clients(cluster, &three_shards(cluster).await);
+        let end = Instant::now() + 20 * SECOND;
+        put(&kv, "z".into(), 20).await;
+
+        for node in NODES.into_iter().cycle().take(5) {
+            sleep(SECOND).await;
+            let_lead(cluster, &admin, "z", node).await;
+        }
+        kill(cluster, leader_of(cluster, "z").0);
+
+        sleep_until(end).await;
+        assert!(exists(&kv, "z").await, "the key has expired early");
+        sleep(3 * SECOND).await;
+        assert!(!exists(&kv, "z").await, "the time has begun again");
+    });
+}
+
+#[test]
+fn a_follower_counts_no_time_without_a_majority() {
+    simulated(async |cluster| {
+        let (kv, admin) = clients(cluster, &three_shards(cluster).await);
+        let_lead(cluster, &admin, "z", NODES[0]).await;
+        put(&kv, "z".into(), 10).await;
+        sleep(2 * SECOND).await;
+
+        // The followers still hear the leader, but reach no node.
+        let links = NODES[1..].iter().flat_map(|from| NODES.map(|to| (*from, to)));
+        cluster.net.change(|state| state.cut.extend(links));
+        sleep(60 * SECOND).await;
+        kill(cluster, NODES[0]);
+        cluster.net.change(|state| state.cut.clear());
+
+        sleep(5 * SECOND).await;
+        assert!(exists(&kv, "z").await, "the outage has counted");
+        sleep(8 * SECOND).await;
+        assert!(!exists(&kv, "z").await, "the key does not expire");
     });
 }
 
