@@ -741,6 +741,32 @@ fn released_segments_are_reused() {
 }
 
 #[test]
+fn the_mark_of_lost_entries_stays_until_they_are_durable_again() {
+    let disk = CrashDisk::new();
+    let (wal, mut writer) = open(&disk).unwrap();
+    let busy = new_log(&wal, &mut writer, 1);
+    let restored = new_log(&wal, &mut writer, 2);
+    append(&mut writer, &restored, entries(1, 1..4));
+    answer(&mut writer, restored.mark_lost(position(1, 6))).unwrap();
+    append(&mut writer, &restored, entries(1, 4..6));
+
+    // The segment with the mark is reused.
+    for index in 1..2_000 {
+        append(&mut writer, &busy, vec![entry(1, index, 200)]);
+        busy.purge(position(1, index)).now_or_never().unwrap().unwrap();
+    }
+    assert!(wal.segments() <= 8, "{} segments are in use", wal.segments());
+    disk.crash(1);
+
+    let (wal, mut writer) = open(&disk).unwrap();
+    let restored = wal.log(ReplicaId(2)).unwrap();
+    restored.append(entries(1, 6..7), no_callback()).now_or_never().unwrap().unwrap();
+    assert_eq!(restored.lost(), Some(position(1, 6)));
+    while writer.write_batch().unwrap() {}
+    assert_eq!(restored.lost(), None);
+}
+
+#[test]
 fn a_log_of_needed_entries_is_not_copied_repeatedly() {
     let disk = CrashDisk::new();
     let (wal, mut writer) = open(&disk).unwrap();

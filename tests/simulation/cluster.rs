@@ -98,6 +98,12 @@ struct Machine {
     apply_delay_ms: Arc<AtomicU64>,
 }
 
+/// The stored data of a machine at one moment.
+pub struct Image {
+    disk: CrashDisk,
+    engine: MemoryEngine,
+}
+
 /// A running node.
 struct Node {
     life: Lifetime,
@@ -398,6 +404,19 @@ impl Cluster {
 
     pub fn copy_disk(&self, id: NodeId) -> CrashDisk {
         self.find(id).disk.copy()
+    }
+
+    /// A snapshot of the machine of a node, which may be running.
+    pub fn image(&self, id: NodeId) -> Image {
+        Image { disk: self.copy_disk(id), engine: self.find(id).engine.copy() }
+    }
+
+    /// Gives a stopped node the data of a snapshot.
+    pub fn put_back(&mut self, id: NodeId, image: Image) {
+        assert!(!self.runs(id), "{id} runs");
+        let machine = self.machine(id);
+        machine.disk = image.disk;
+        machine.engine = Arc::new(image.engine);
     }
 
     /// The clock of a node.

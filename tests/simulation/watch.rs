@@ -147,6 +147,12 @@ impl Watch {
         ) = (request, response)
         {
             self.appended(*route, asked.vote.term, answer);
+            if let AppendResponse::Conflict(position) = answer {
+                self.report(format!(
+                    "{} of {} has lost its vote, since it lacks {position}",
+                    route.to, route.group
+                ));
+            }
         }
         if let (
             Request::Internal(InternalRequest::QuietHeartbeats(sent)),

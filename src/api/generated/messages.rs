@@ -4273,6 +4273,9 @@ pub struct InspectResponse {
     /// has ended. The value is that of the setting standby.closure.
     #[prost(string, optional, tag = "35")]
     pub closure: ::core::option::Option<::prost::alloc::string::String>,
+    /// The shards whose replica on this node lacks entries that it has acknowledged, and so does not vote. 0 is placement.
+    #[prost(uint64, repeated, tag = "40")]
+    pub shards_with_lost_entries: ::prost::alloc::vec::Vec<u64>,
 }
 /// The writes that have keys in the same shards. They are estimated from a sample.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -7713,6 +7716,9 @@ pub struct SurveyNodeResponse {
     /// The highest timestamp of the node's replicas; 0 from earlier releases.
     #[prost(uint64, tag = "3")]
     pub highest_timestamp: u64,
+    /// The ids of its replicas that lack entries which they have acknowledged, and so do not vote.
+    #[prost(uint64, repeated, tag = "4")]
+    pub with_lost_entries: ::prost::alloc::vec::Vec<u64>,
 }
 /// A step of a recovery.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::types::id::{NodeId, ShardId};
+use crate::types::id::{GroupId, NodeId, ShardId};
 use crate::types::key::Key;
 use crate::types::report::{Load, NodeReport};
 use crate::types::token_ends::ExpiringToken;
@@ -74,6 +74,8 @@ pub struct Inspection {
     pub expiry_overdue: Option<(ShardId, Duration)>,
     /// The free disk space that an overdue merge of the engine's files needs, if the node lacks it.
     pub merge_needs_bytes: Option<u64>,
+    /// The groups whose replica on this node lacks entries that it has acknowledged, and so does not vote.
+    pub groups_with_lost_entries: Vec<GroupId>,
 }
 
 /// The writes that have keys in the same shards. They are estimated from a sample.

@@ -147,6 +147,8 @@ impl Options {
             // Entries are sent to followers before they are synced here. A restarted leader that continued in
             // its old term could give a committed position another payload.
             enable_leader_restore: Some(false),
+            // A follower that has lost entries gets them again.
+            allow_log_reversion: Some(true),
             ..Default::default()
         };
         Ok(Arc::new(config.validate().map_err(|error| error.to_string())?))

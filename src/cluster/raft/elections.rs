@@ -106,7 +106,7 @@ pub(super) fn hold_elections(groups: &[Group], repeats: bool) -> bool {
 impl Group {
     /// `None` if the replica needs no election now.
     fn urgency(&self, leadership: Leadership) -> Option<Urgency> {
-        if self.replica().is_read_replica() {
+        if self.replica().is_read_replica() || self.has_lost_entries() {
             return None;
         }
         let messages = self.inner.leader_messages();

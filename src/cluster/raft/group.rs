@@ -146,6 +146,8 @@ pub(super) struct Inner {
     pub(super) leadership: watch::Sender<Leadership>,
     /// Whether the replica refuses leadership. It still votes and accepts entries.
     refuses_leadership: AtomicBool,
+    /// Whether the replica was quarantined, because its applied entries contradict its leader.
+    pub(super) has_diverged: AtomicBool,
     /// The last term in which this replica was asked to transfer its leadership.
     pub(super) transfer_term: AtomicU64,
     /// The last term in which such a transfer took too long.
@@ -197,6 +199,7 @@ impl Group {
             from: opening.replica,
             channel: opening.channel,
             held_log: Arc::default(),
+            acknowledgements: Arc::default(),
             copies: Arc::default(),
             applied: hosted.applied(),
             creations: Arc::new(ReplicaCreations::new(opening.descriptor_source)),
@@ -207,7 +210,7 @@ impl Group {
         let store = LogStore::new(opening.log, opening.committed, Arc::clone(&hosted.backlog))
             .reading_at_most(portion_bytes(opening.options.bytes_kept));
 
-        let enable_elect = !opening.refuses_leadership;
+        let enable_elect = !opening.refuses_leadership && store.log().lost().is_none();
         let raft = start(opening.replica, &config, enable_elect, &network, &store, &hosted).await?;
 
         let inner = Arc::new(Inner {
@@ -225,6 +228,7 @@ impl Group {
             instance: RwLock::new(Instance::new(raft)),
             leadership: watch::Sender::new(Leadership::Following { leader: None }),
             refuses_leadership: AtomicBool::new(opening.refuses_leadership),
+            has_diverged: AtomicBool::new(false),
             transfer_term: AtomicU64::new(0),
             overdue_transfer_term: AtomicU64::new(0),
             opened: Instant::now(),
@@ -362,12 +366,11 @@ impl Group {
     }
 
     /// Returns when the replica has applied `position` or an entry of a later term. In a later term an
-    /// uncommitted entry at `position` may have been truncated, and the log may now be shorter. Returns an
-    /// error when the replica ends before that. Cancel-safe.
+    /// uncommitted entry at `position` may have been truncated, and the log may now be shorter. An entry of an earlier
+    /// term never counts, whatever its index. Returns an error when the replica ends before that. Cancel-safe.
     pub async fn wait_applied(&self, position: Position) -> Result<()> {
         let mut applied = self.applied();
-        let is_reached = |at: Position| at.index >= position.index || at.term > position.term;
-        let catch_up = applied.wait_for(|applied| applied.is_some_and(is_reached));
+        let catch_up = applied.wait_for(|applied| *applied >= Some(position));
 
         tokio::select! {
             biased;
@@ -606,7 +609,7 @@ impl Inner {
     }
 
     pub(super) fn refuses_leadership(&self) -> bool {
-        self.refuses_leadership.load(Ordering::SeqCst)
+        self.refuses_leadership.load(Ordering::SeqCst) || self.store.log().lost().is_some()
     }
 
     /// Whether this replica was asked to transfer its leadership in this term.

@@ -29,6 +29,12 @@ const STALLED_AFTER: Duration = Duration::from_secs(1);
 impl Group {
     /// Handles a vote request.
     pub async fn vote(&self, request: VoteRequest) -> Result<VoteResponse> {
+        if self.has_lost_entries() {
+            let reason =
+                format!("{} has lost entries, and does not vote until it has them again", self.replica());
+            return Err(Error::unavailable(self.id(), reason));
+        }
+
         // A successor that the leader has chosen need not wait for that leader's lease.
         let transferring = transferring_leader(&request, self.inner.store.log().state().vote);
         if transferring.is_none()
@@ -64,11 +70,17 @@ impl Group {
     /// Otherwise a replica with a stalled disk would look healthy on both nodes: it would count as ready and
     /// as a successor, and keys would expire while no renewal can be committed.
     pub async fn append(&self, request: AppendRequest) -> Result<AppendResponse> {
+        self.check_applied_entries(&request).await;
+
+        let term = request.vote.term;
         let rpc = convert::to_raft_append(self.limit_commit(request))
             .map_err(|error| Error::Internal(error.to_string()))?;
         let answer = self.inner.raft().append_entries(rpc).await;
         let answer = convert::to_append_response(answer.map_err(|error| self.inner.raft_error(&error))?);
 
+        if let AppendResponse::Conflict(acknowledged) = answer {
+            self.record_loss(acknowledged, term).await?;
+        }
         if matches!(answer, AppendResponse::Matched(_)) && !is_injected("heartbeat-before-sync") {
             let synced = self.inner.store.log().older_appends_synced(STALLED_AFTER).await;
             synced.map_err(|error| Error::unavailable(self.id(), error.to_string()))?;
@@ -88,7 +100,14 @@ impl Group {
         requests: BoxStream<'static, AppendRequest>,
     ) -> BoxStream<'static, Result<AppendResponse>> {
         let group = self.clone();
-        let requests = self.within_backlog_limit(requests).map(move |request| group.limit_commit(request));
+        let requests = self.within_backlog_limit(requests).then(move |request| {
+            let group = group.clone();
+            async move {
+                group.check_applied_entries(&request).await;
+                group.limit_commit(request)
+            }
+        });
+        let requests = requests.boxed();
 
         // A request that cannot be decoded ends the stream; the leader starts another one.
         let requests =

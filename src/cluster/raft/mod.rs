@@ -29,6 +29,8 @@
 //!   openraft's own confirmation is not used, because it cannot share a message between groups.
 //! - **A leader that transfers its leadership proposes nothing more in its term**, so it repeats the request
 //!   until another replica leads, or stands for election itself (`transfer.rs`).
+//! - **A replica that is known to have lost acknowledged entries neither votes nor stands** until it has them
+//!   again (`lost_entries.rs`).
 //! - **A panic or an error in the state machine ends the process. After a failure of openraft the group is
 //!   reopened** on the same store, a limited number of times, and only after its queued log writes and its
 //!   previous apply task have ended (`supervisor.rs`).
@@ -54,6 +56,7 @@ mod group;
 mod backlog;
 mod compaction;
 mod successor;
+mod lost_entries;
 mod inbound;
 mod replica_creation;
 mod log_share;
@@ -63,6 +66,7 @@ mod local_replicas;
 mod slow_voter;
 mod copies;
 mod held_log;
+mod acknowledged;
 mod network;
 mod questions;
 mod reads;

@@ -22,7 +22,7 @@ use tracing::{info, warn};
 
 use quorate_api::error::Error;
 use quorate_api::wire::request;
-use quorate_api::wire::request::{Call, Channel, RaftRequest, Route, Service, TypedRequest};
+use quorate_api::wire::request::{AppendResponse, Call, Channel, RaftRequest, Route, Service, TypedRequest};
 use quorate_base::env::tasks::offload;
 use quorate_base::env::throttle::SnapshotThrottle;
 use quorate_base::telemetry::metrics;
@@ -31,6 +31,7 @@ use quorate_base::types::log::Vote;
 use quorate_base::types::{GroupId, NodeId, Position, ReplicaId, ReplicaKind, shard};
 use quorate_storage::machine::SnapshotSource;
 
+use crate::raft::acknowledged::{Acknowledged, Acknowledgements};
 use crate::raft::commits::{FollowerReaders, join_commits};
 use crate::raft::config::{RaftVote, Snapshot, TypeConfig};
 use crate::raft::convert;
@@ -49,6 +50,7 @@ pub(super) struct Network {
     pub(super) from: ReplicaId,
     pub(super) channel: Arc<dyn Channel>,
     pub(super) held_log: Arc<HeldLog>,
+    pub(super) acknowledgements: Arc<Acknowledgements>,
     pub(super) copies: Arc<Copies>,
     /// The last entry that this replica has applied.
     pub(super) applied: watch::Receiver<Option<Position>>,
@@ -76,6 +78,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             route,
             service: self.channel.node(*node),
             held_log: Arc::clone(&self.held_log),
+            acknowledged: self.acknowledgements.of(target),
             copies: Arc::clone(&self.copies),
             applied: self.applied.clone(),
             snapshot_throttle: Arc::clone(&self.snapshot_throttle),
@@ -101,6 +104,7 @@ pub(super) struct Sender {
     route: Route,
     service: Arc<dyn Service>,
     held_log: Arc<HeldLog>,
+    acknowledged: Arc<Acknowledged>,
     copies: Arc<Copies>,
     applied: watch::Receiver<Option<Position>>,
     snapshot_throttle: Arc<SnapshotThrottle>,
@@ -127,6 +131,34 @@ impl Sender {
                 Err(to_rpc_error(error))
             }
         }
+    }
+
+    /// Passes the answer to an append on to openraft. After a conflict, openraft sends lost entries again, which can take
+    /// long. So the follower must learn of a loss first.
+    async fn take_answer(
+        &self,
+        leader: Vote,
+        answer: Result<AppendResponse, Error>,
+        option: &RPCOption,
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        let answer = match answer {
+            Ok(answer) => answer,
+            Err(error) => {
+                self.creator.refused(&error).await;
+                return Err(to_rpc_error(error));
+            }
+        };
+
+        match answer {
+            AppendResponse::Matched(matched) => self.acknowledged.record(leader, matched),
+            AppendResponse::Conflict(_) => {
+                if let Some(heartbeat) = self.acknowledged.heartbeat(leader) {
+                    self.ask(RaftRequest::append(heartbeat), option).await?;
+                }
+            }
+            AppendResponse::HigherVote(_) => {}
+        }
+        Ok(convert::to_append_result(answer))
     }
 
     /// Sends a snapshot, and keeps the log after it.
@@ -288,18 +320,16 @@ impl RaftNetworkV2<TypeConfig> for Sender {
                 return stream::empty().boxed();
             };
             let matched = first.previous.map_or(0, |previous| previous.index);
+            let leader = first.vote;
             let answers = service.append(route, stream::iter([first]).chain(requests).boxed());
-            held_log.until_compacted(answers, route.to, matched)
+            held_log.until_compacted(answers, route.to, matched).map(move |answer| (leader, answer)).boxed()
         };
         let answers = answers.flatten_stream();
 
-        let creator: &'s ReplicaCreator = &self.creator;
-        let answers = answers.then(async move |answer| match answer {
-            Ok(answer) => Ok(convert::to_append_result(answer)),
-            Err(error) => {
-                creator.refused(&error).await;
-                Err(to_rpc_error(error))
-            }
+        let sender: &'s Sender = self;
+        let answers = answers.then(move |(leader, answer)| {
+            let option = option.clone();
+            async move { sender.take_answer(leader, answer, &option).await }
         });
         async move { Ok(answers.boxed()) }.boxed()
     }
@@ -332,9 +362,10 @@ impl RaftNetworkV2<TypeConfig> for Sender {
         };
 
         let applied = convert::to_applied(&snapshot.meta);
+        let leader = convert::to_vote(&vote);
         let header = request::SnapshotHeader {
             route: self.route,
-            vote: convert::to_vote(&vote),
+            vote: leader,
             position: applied.position,
             membership_position: applied.membership_position,
             membership: applied.membership,
@@ -348,6 +379,9 @@ impl RaftNetworkV2<TypeConfig> for Sender {
 
         match answer {
             Ok(vote) => {
+                if vote == leader {
+                    self.acknowledged.record(leader, applied.position);
+                }
                 metrics::snapshot_done(SnapshotWay::Sent);
                 Ok(SnapshotResponse::new(convert::to_raft_vote(vote)))
             }

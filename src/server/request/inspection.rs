@@ -72,8 +72,10 @@ async fn inspect_here(host: &Host, shard: Option<ShardId>) -> Inspection {
     inspection.certificate_left_s = latest::certificate_left_s();
     inspection.expiring_tokens = host.cluster.access.expiring_tokens();
     inspection.groups_lacking_replicas = latest::groups_lacking_replicas();
-    inspection.times_deposed =
-        times_deposed(host.replicas.registry.groups().iter().flat_map(Group::deposition_ages).collect());
+    let groups = host.replicas.registry.groups();
+    inspection.groups_with_lost_entries =
+        groups.iter().filter(|group| group.has_lost_entries()).map(Group::id).collect();
+    inspection.times_deposed = times_deposed(groups.iter().flat_map(Group::deposition_ages).collect());
     inspection.copies = replicas.iter().flat_map(|replica| replica.group().copies()).collect();
     let replicas = busiest_first(replicas);
     inspection.shards = key_samples(&replicas, shard);

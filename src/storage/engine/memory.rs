@@ -33,6 +33,13 @@ impl MemoryEngine {
         MemoryEngine { has_tables: true, ..MemoryEngine::default() }
     }
 
+    /// Another engine with the same pairs. All of them are flushed.
+    pub fn copy(&self) -> MemoryEngine {
+        let current = self.read().current.clone();
+        let content = Content { durable: current.clone(), current, unflushed: Vec::new() };
+        MemoryEngine { content: RwLock::new(content), has_tables: self.has_tables }
+    }
+
     /// The number of batches written since the last flush.
     pub fn unflushed(&self) -> usize {
         self.read().unflushed.len()

@@ -75,6 +75,11 @@ pub trait StateMachine: Send + 'static {
     /// calls it between entries.
     fn collect(&mut self) -> Result<bool, MachineError>;
 
+    /// The state has entries that the group has replaced. A shard stops serving it, and its replica is rebuilt.
+    fn quarantine_diverged(&mut self) -> Result<(), MachineError> {
+        Ok(())
+    }
+
     /// Receives snapshots while the state machine continues.
     fn receiver(&self) -> Box<dyn SnapshotReceiver>;
 

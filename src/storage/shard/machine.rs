@@ -448,6 +448,12 @@ impl StateMachine for ShardMachine {
         self.reader.applied()
     }
 
+    fn quarantine_diverged(&mut self) -> Result<(), MachineError> {
+        self.reader.quarantine();
+        let quarantined = Quarantined { replica: self.replica, shard: self.reader.row().descriptor.id };
+        quarantine::mark(self.reader.engine().as_ref(), quarantined)
+    }
+
     fn apply(&mut self, entries: &[LogEntry]) -> Result<Vec<Bytes>, MachineError> {
         let engine = self.reader.engine().clone();
         let other_replicas = Arc::clone(&self.other_replicas);

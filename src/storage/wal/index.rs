@@ -80,6 +80,8 @@ pub(super) struct Index {
     removed: Option<Location>,
     vote: Option<(Vote, Location)>,
     purged: Option<(Position, Location)>,
+    /// Always after the last entry.
+    lost: Option<(Position, Location)>,
     entries: BTreeMap<u64, Slot>,
 }
 
@@ -99,6 +101,10 @@ impl Index {
 
     pub(super) fn purged(&self) -> Option<Position> {
         self.purged.map(|(purged, _)| purged)
+    }
+
+    pub(super) fn lost(&self) -> Option<Position> {
+        self.lost.map(|(lost, _)| lost)
     }
 
     /// Position of the last entry, or the purge position if there is none.
@@ -137,19 +143,25 @@ impl Index {
     }
 
     /// State in `segment`, other than entries, that must be copied before the segment can be released.
-    pub(super) fn state_in(&self, segment: u64) -> Option<Record> {
+    pub(super) fn state_in(&self, segment: u64) -> Vec<Record> {
         let found = |location: &Location| location.segment == segment;
         if let Some(removed) = &self.removed {
-            return found(removed).then_some(Record::Removed);
+            return if found(removed) { vec![Record::Removed] } else { Vec::new() };
         }
+
+        let mut records = Vec::new();
         let created = self.created.as_ref().is_some_and(|(_, at)| found(at));
         let vote = self.vote.as_ref().is_some_and(|(_, at)| found(at));
         let purged = self.purged.as_ref().is_some_and(|(_, at)| found(at));
-        (created || vote || purged).then(|| Record::CopiedState {
-            purged: self.purged(),
-            vote: self.vote(),
-            about: self.about().cloned().unwrap_or_default(),
-        })
+        if created || vote || purged {
+            records.push(Record::CopiedState {
+                purged: self.purged(),
+                vote: self.vote(),
+                about: self.about().cloned().unwrap_or_default(),
+            });
+        }
+        records.extend(self.lost.filter(|(_, at)| found(at)).map(|(needed, _)| Record::Lost(needed)));
+        records
     }
 
     /// Applies the next record of the log.
@@ -181,6 +193,11 @@ impl Index {
                     self.set_purged(*purged, location, live);
                 }
             }
+            Record::Lost(needed) => self.set_lost(*needed, location, live),
+        }
+
+        if self.lost.is_some_and(|(needed, _)| self.last() >= Some(needed)) {
+            self.clear_lost(live);
         }
     }
 
@@ -251,6 +268,19 @@ impl Index {
         }
     }
 
+    fn set_lost(&mut self, needed: Position, location: Location, live: &mut Live) {
+        let needed = needed.max(self.lost().unwrap_or_default());
+        self.clear_lost(live);
+        live.add(location.segment, STATE_BYTES);
+        self.lost = Some((needed, location));
+    }
+
+    fn clear_lost(&mut self, live: &mut Live) {
+        if let Some((_, old)) = self.lost.take() {
+            live.take(old.segment, STATE_BYTES);
+        }
+    }
+
     fn set_created(&mut self, about: Bytes, location: Location, live: &mut Live) {
         live.add(location.segment, STATE_BYTES);
         // A slice from recovery would keep the whole segment in memory.
@@ -267,6 +297,7 @@ impl Index {
             self.created.take().map(|(_, old)| old),
             self.vote.take().map(|(_, old)| old),
             self.purged.take().map(|(_, old)| old),
+            self.lost.take().map(|(_, old)| old),
         ];
         for old in replaced.into_iter().flatten() {
             live.take(old.segment, STATE_BYTES);

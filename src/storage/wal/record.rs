@@ -11,6 +11,7 @@
 //! | 7 removed | |
 //! | 8 copied entries | like entries |
 //! | 9 copied state | purge position, vote, description |
+//! | 10 lost | position that the log must reach again |
 //!
 //! An optional position is a u8 (0 or 1), followed by term u64 and index u64 if it is 1. An optional vote has
 //! the same form.
@@ -52,6 +53,8 @@ pub(super) enum Record {
     CopiedEntries(Vec<LogEntry>),
     /// State that was copied from an older segment. Removes nothing.
     CopiedState { purged: Option<Position>, vote: Option<Vote>, about: Bytes },
+    /// The replica has lost acknowledged entries. Holds until its log reaches this position.
+    Lost(Position),
 }
 
 const WRITE_START: u8 = 1;
@@ -68,6 +71,7 @@ impl Record {
             Record::Removed => 7,
             Record::CopiedEntries(_) => 8,
             Record::CopiedState { .. } => 9,
+            Record::Lost(_) => 10,
         }
     }
 
@@ -80,7 +84,7 @@ impl Record {
             }
             Record::Vote(_) => FRAME_BYTES + 17,
             Record::Truncate(last) => FRAME_BYTES + option_bytes(last.is_some(), 16),
-            Record::Purge(_) => FRAME_BYTES + 16,
+            Record::Purge(_) | Record::Lost(_) => FRAME_BYTES + 16,
             Record::Created(about) => FRAME_BYTES + about.len(),
             Record::Removed => FRAME_BYTES,
             Record::CopiedState { purged, vote, about } => {
@@ -102,7 +106,7 @@ impl Record {
             Record::Entries(entries) | Record::CopiedEntries(entries) => put_entries(body, entries),
             Record::Vote(vote) => put_vote(body, vote),
             Record::Truncate(last) => put_option(body, last.as_ref(), put_position),
-            Record::Purge(upto) => put_position(body, upto),
+            Record::Purge(upto) | Record::Lost(upto) => put_position(body, upto),
             Record::Created(about) => body.extend_from_slice(about),
             Record::Removed => {}
             Record::CopiedState { purged, vote, about } => {
@@ -129,6 +133,7 @@ impl Record {
             7 => Some(Record::Removed),
             8 => take_entries(&mut body).map(Record::CopiedEntries),
             9 => take_state(&mut body),
+            10 => take_position(&mut body).map(Record::Lost),
             kind => return Err(Unreadable::Kind(kind)),
         };
         record.filter(|_| body.is_empty()).ok_or(Unreadable::Body(frame.kind))
@@ -325,6 +330,7 @@ mod tests {
             Record::Removed,
             Record::CopiedEntries(entries),
             Record::CopiedState { purged: Some(position(5, 6)), vote: Some(vote), about: Bytes::new() },
+            Record::Lost(position(7, 8)),
         ]
     }
 

@@ -333,6 +333,22 @@ impl ReplicaLog {
         .await
     }
 
+    /// Records that the replica has lost acknowledged entries. The mark ends when `needed` or a higher position is durable.
+    /// Durable on return.
+    pub async fn mark_lost(&self, needed: Position) -> io::Result<()> {
+        if self.lost() >= Some(needed) {
+            return Ok(());
+        }
+        self.write(|_| Ok(Record::Lost(needed))).await
+    }
+
+    /// The position that the log must reach again after [`ReplicaLog::mark_lost`].
+    pub fn lost(&self) -> Option<Position> {
+        let state = self.replica.state();
+        // A purge may be written late, but the engine is flushed up to its position.
+        state.logged.lost().filter(|needed| state.now.purged < Some(*needed))
+    }
+
     /// Removes all entries after `last`, which must not be before the purge position. Durable on return.
     pub async fn truncate_after(&self, last: Option<Position>) -> io::Result<()> {
         self.write(|state| {

@@ -54,6 +54,7 @@ pub(super) fn survey(answering: Vec<NodeId>) -> Box<NodeSurvey> {
     Box::new(NodeSurvey {
         answering,
         removed: vec![ReplicaId(4)],
+        with_lost_entries: vec![ReplicaId(7)],
         highest_bounds: 5,
         highest_timestamp: Timestamp(6),
         ..NodeSurvey::default()

@@ -16,6 +16,7 @@ mod overload;
 mod promises;
 mod ranges;
 mod read_replicas;
+mod restored_disks;
 mod rush;
 mod silent_nodes;
 mod slow_readers;

@@ -9,6 +9,7 @@ use quorate::client::{Admin, Kv};
 use quorate::env::clock::Clock;
 use quorate::node::replicas::replica::Replica;
 use quorate::shard::row::MergeRole;
+use quorate::testkit::mix::Target;
 use quorate::types::NodeId;
 use quorate::types::access::{AccessChange, AccessToken, AccessUser, TokenHash};
 use quorate::types::caller::Credentials;
@@ -197,6 +198,16 @@ fn all_nodes_soon_refuse_a_deleted_user() {
 pub(crate) fn clients(cluster: &Cluster, clock: &Clock) -> (Kv, Admin) {
     let sender = || client(&NODES, cluster, clock);
     (Kv::new(sender()), Admin::new(sender()))
+}
+
+/// What the clients of the mixed workload need.
+pub(crate) fn target(cluster: &Cluster, clock: &Clock) -> Target {
+    Target {
+        channel: cluster.net.channel(CLIENTS),
+        addresses: NODES.iter().map(NodeId::to_string).collect(),
+        wall: clock.clone(),
+        started: Instant::now(),
+    }
 }
 
 /// Makes a node the leader of the shard of a key.

@@ -13,7 +13,7 @@ use quorate_base::types::{ClusterId, NodeId, ShardId};
 use crate::error::{Error, Result};
 use crate::wire::convert::admin::{decode_node_report, encode_node_report};
 use crate::wire::convert::kv::ForCluster;
-use crate::wire::convert::{cluster_bytes, decode_cluster_id, decode_node_id};
+use crate::wire::convert::{cluster_bytes, decode_cluster_id, decode_node_id, group_number, group_of};
 use crate::wire::proto::v1;
 
 pub fn query_out(query: InspectionQuery, cluster: Option<ClusterId>) -> v1::InspectRequest {
@@ -68,6 +68,7 @@ pub fn inspection_out(inspection: Inspection) -> v1::InspectResponse {
         expiry_overdue_shard: inspection.expiry_overdue.map_or(0, |(shard, _)| shard.0),
         expiry_overdue_ms: inspection.expiry_overdue.map_or(0, |(_, time)| time.as_millis() as u64),
         merge_needs_bytes: inspection.merge_needs_bytes,
+        shards_with_lost_entries: inspection.groups_with_lost_entries.into_iter().map(group_number).collect(),
     }
 }
 
@@ -97,6 +98,8 @@ pub fn inspection_of(message: v1::InspectResponse) -> Result<Inspection> {
     inspection.copies = message.copies.into_iter().map(decode_copy).collect();
     inspection.writes = message.writes.into_iter().map(decode_writes).collect();
     inspection.merge_needs_bytes = message.merge_needs_bytes;
+    inspection.groups_with_lost_entries =
+        message.shards_with_lost_entries.into_iter().map(group_of).collect();
     if message.expiry_overdue_shard != 0 {
         let overdue = Duration::from_millis(message.expiry_overdue_ms);
         inspection.expiry_overdue = Some((ShardId(message.expiry_overdue_shard), overdue));

@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 
 use quorate_base::codec::value;
 use quorate_base::types::recovery::{RecoveredShard, RecoveryReport, RecoveryRequest};
-use quorate_base::types::{ClusterId, NodeId, ShardId, Timestamp};
+use quorate_base::types::{ClusterId, NodeId, ReplicaId, ShardId, Timestamp};
 
 use crate::error::{Error, Result};
 use crate::wire::convert::kv::ForCluster;
@@ -93,13 +93,20 @@ pub fn survey_out(survey: &NodeSurvey) -> v1::SurveyNodeResponse {
         survey: encoded(survey),
         highest_bounds: survey.highest_bounds,
         highest_timestamp: survey.highest_timestamp.0,
+        with_lost_entries: survey.with_lost_entries.iter().map(|replica| replica.0).collect(),
     }
 }
 
 pub fn survey_of(response: v1::SurveyNodeResponse) -> Result<NodeSurvey> {
     let (highest_bounds, highest_timestamp) =
         (response.highest_bounds, Timestamp(response.highest_timestamp));
-    Ok(NodeSurvey { highest_bounds, highest_timestamp, ..decoded("survey", &response.survey)? })
+    let with_lost_entries = response.with_lost_entries.into_iter().map(ReplicaId).collect();
+    Ok(NodeSurvey {
+        highest_bounds,
+        highest_timestamp,
+        with_lost_entries,
+        ..decoded("survey", &response.survey)?
+    })
 }
 
 pub fn step_out(step: &RecoveryStep) -> v1::RecoverNodeRequest {

@@ -42,6 +42,9 @@ pub struct NodeSurvey {
     /// The highest timestamp of its replicas.
     #[serde(skip)]
     pub highest_timestamp: Timestamp,
+    /// Its replicas that lack entries which they have acknowledged, and so do not vote.
+    #[serde(skip)]
+    pub with_lost_entries: Vec<ReplicaId>,
 }
 
 /// One replica on a surviving node.

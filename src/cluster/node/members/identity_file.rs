@@ -19,8 +19,9 @@ use crate::node::members::starts::Start;
 /// replica has the rolling hash. 3: the row also has the size. 4: the engine has a buffer, and the cluster can
 /// have users. An earlier version would ignore both. 5: the engine keeps ended versions in the files of its buffer.
 /// 6: a version can have a time to live. 7: an intent can keep the history of its shard. 8: the engine can be fjall, and a
-/// row can have holds. 9: a shard can have range intents. 10: a group can have read replicas.
-pub const FORMAT: u32 = 10;
+/// row can have holds. 9: a shard can have range intents. 10: a group can have read replicas. 11: the log can mark a
+/// replica that has lost entries.
+pub const FORMAT: u32 = 11;
 /// The oldest format that this version reads. A start changes it to the present one.
 pub const FORMAT_READ_MIN: u32 = 3;
 

@@ -32,13 +32,14 @@ pub(super) fn intact_groups(surveys: &Surveys) -> BTreeMap<ShardId, &SurveyedRep
 
 fn can_win(candidate: &SurveyedReplica, group: &[&SurveyedReplica], surveys: &Surveys) -> bool {
     let grants = |voter: &&Replica| match group.iter().find(|found| found.replica == **voter) {
-        Some(found) => found.last <= candidate.last,
+        Some(found) => !surveys.has_lost_entries(found.replica) && found.last <= candidate.last,
         // The node has not applied the split yet, or creates the replica when it is asked for its vote.
         None => surveys.0.get(&voter.node).is_some_and(|survey| !survey.removed.contains(&voter.id)),
     };
     let is_voter = candidate.voters.iter().flatten().any(|voter| *voter == candidate.replica);
     let has_majority = |voters: &Vec<Replica>| voters.iter().filter(grants).count() * 2 > voters.len();
-    candidate.is_usable && is_voter && candidate.voters.iter().all(has_majority)
+    let may_stand = candidate.is_usable && !surveys.has_lost_entries(candidate.replica);
+    may_stand && is_voter && candidate.voters.iter().all(has_majority)
 }
 
 /// Whether a shard is frozen, and no shard is left that could tell it the result of the merge.

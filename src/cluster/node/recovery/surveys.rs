@@ -23,6 +23,11 @@ impl Surveys {
         self.0.values().flat_map(|survey| &survey.replicas)
     }
 
+    /// Whether a replica lacks entries that it has acknowledged, and so does not vote.
+    pub(super) fn has_lost_entries(&self, replica: Replica) -> bool {
+        self.0.get(&replica.node).is_some_and(|survey| survey.with_lost_entries.contains(&replica.id))
+    }
+
     pub(super) fn fences(&self) -> impl Iterator<Item = &Fence> {
         self.0.values().filter_map(|survey| survey.fence.as_ref())
     }

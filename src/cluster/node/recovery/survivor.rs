@@ -219,8 +219,10 @@ impl Survivor {
         let removed =
             wal.replicas().into_iter().filter(|known| known.removed).map(|known| known.id).collect();
         let timestamps = registry.shards().into_iter().map(|replica| replica.reader().last_timestamp());
+        let with_lost_entries = registry.groups().into_iter().filter(Group::has_lost_entries);
         Ok(NodeSurvey {
             removed,
+            with_lost_entries: with_lost_entries.map(|group| group.replica()).collect(),
             replicas: registry.groups().iter().filter_map(|group| self.replica(group)).collect(),
             members,
             answering: Vec::new(),

@@ -99,6 +99,15 @@ fn a_shard_with_a_majority_keeps_its_keys() {
 }
 
 #[test]
+fn a_voter_that_has_lost_entries_is_part_of_no_majority() {
+    let voter = |node| found(1, node, ("-", 1), &[1, 2, 3]);
+    let mut surveys = surveys(vec![longer(voter(1)), voter(2)]);
+    assert_eq!(shown(&surveys), "");
+    surveys.0.get_mut(&NodeId(2)).unwrap().with_lost_entries.push(replica(1, 2).id);
+    assert_eq!(shown(&surveys), "r11 keeps [[, ∞)], r12 is discarded");
+}
+
+#[test]
 fn a_change_of_voters_needs_both_majorities() {
     let joint = |node| {
         let found = found(1, node, ("-", 1), &[1, 2, 3]);

@@ -276,6 +276,7 @@ fn network() -> (Network, FaultyVoter) {
         from: ReplicaId(1),
         channel: Arc::new(voter.clone()),
         held_log: Arc::default(),
+        acknowledgements: Arc::default(),
         copies: Arc::default(),
         applied: tokio::sync::watch::channel(None).1,
         creations: Arc::new(ReplicaCreations::new(Arc::new(|| None))),

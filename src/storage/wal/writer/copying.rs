@@ -85,9 +85,7 @@ impl Writer {
 
             if !copying.is_state_copied {
                 let state = replica.with_logged(|index| index.state_in(copying.segment));
-                if let Some(state) = state
-                    && !batch.push(&replica, state)
-                {
+                if !state.into_iter().all(|record| batch.push(&replica, record)) {
                     break;
                 }
                 copying.is_state_copied = true;

@@ -21,6 +21,7 @@ pub(super) fn findings(seen: &Observations) -> Vec<Finding> {
         findings.push(no_majority(seen, lost));
     }
     findings.extend(seen.nodes().into_iter().filter_map(|node| failed_replicas(seen, node)));
+    findings.extend(seen.nodes().into_iter().filter_map(|node| lost_entries(seen, node)));
     findings
 }
 
@@ -134,5 +135,24 @@ fn failed_replicas(seen: &Observations, node: NodeId) -> Option<Finding> {
         summary: format!("Replicas on {} have stopped.", seen.name(node)),
         evidence: format!("They belong to {}.", named(groups)),
         next_step: "The log of the node says why. Restart the node.".to_owned(),
+    })
+}
+
+fn lost_entries(seen: &Observations, node: NodeId) -> Option<Finding> {
+    let groups = &seen.last().inspections.get(&node)?.groups_with_lost_entries;
+    if groups.is_empty() {
+        return None;
+    }
+
+    Some(Finding {
+        kind: Kind::LostEntries,
+        nodes: vec![node],
+        summary: format!("{} has lost writes that it had acknowledged, as after a restore of its disk.", seen.name(node)),
+        evidence: format!(
+            "It does not vote in {} until a leader has sent them again.",
+            named(groups.iter().map(ToString::to_string).collect())
+        ),
+        next_step: "Start all other nodes, and stop none. If they are lost permanently, see `quorate recover --help`."
+            .to_owned(),
     })
 }

@@ -8,6 +8,7 @@ use quorate_base::types::NodeId;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
     ClusterClosed,
+    LostEntries,
     NoMajority,
     StalledDisk,
     UnreachableNodePort,
@@ -50,6 +51,7 @@ impl Kind {
     pub(super) fn as_str(self) -> &'static str {
         match self {
             Kind::ClusterClosed => "cluster_closed",
+            Kind::LostEntries => "lost_entries",
             Kind::NoMajority => "no_majority",
             Kind::StalledDisk => "stalled_disk",
             Kind::UnreachableNodePort => "unreachable_node_port",

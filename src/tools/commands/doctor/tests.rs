@@ -524,3 +524,13 @@ fn a_disk_without_room_for_a_merge_names_the_missing_space() {
 ";
     assert!(found.starts_with("1. The disk of n1 is full") && found.ends_with(end), "{found}");
 }
+
+#[test]
+fn a_node_that_has_lost_acknowledged_entries_is_named() {
+    let expected = "\
+1. beta has lost writes that it had acknowledged, as after a restore of its disk.
+   It does not vote in s1 until a leader has sent them again.
+   Start all other nodes, and stop none. If they are lost permanently, see `quorate recover --help`.
+";
+    assert_eq!(output(|round, _| round.on(2).groups_with_lost_entries = vec![SHARD.group()]), expected);
+}

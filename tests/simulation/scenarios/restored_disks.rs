@@ -1,0 +1,144 @@
+//! A node whose machine is put back to a snapshot, so that it lacks entries which it has acknowledged.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::TryStreamExt;
+use quorate::client::kv::{ScanOptions, WriteOptions};
+use quorate::client::{Admin, Kv};
+use quorate::env::rng::Randomness;
+use quorate::raft::Group;
+use quorate::types::recovery::RecoveryReport;
+use quorate::types::request::ReadKind;
+use quorate::types::{KeyRange, NodeId, Timestamp};
+use quorate::wire::request::Get;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::contention::{SETTLED, leader_of, three_shards};
+use crate::levels::simulated;
+use crate::simulation::bank;
+use crate::simulation::cluster::Cluster;
+use crate::simulation::fault::Plan;
+use crate::simulation::ledger::Ledger;
+use crate::simulation::run::in_virtual_time;
+use crate::time_limits::{FAILOVER_MAX, NODES, PATIENCE, clients, kill, target, wait};
+
+const LEADER: NodeId = NODES[0];
+/// It misses the writes that only the other two acknowledge.
+const ABSENT: NodeId = NODES[1];
+const RESTORED: NodeId = NODES[2];
+const SEEDS: u64 = 12;
+
+#[test]
+fn no_write_is_lost_if_a_disk_is_put_back_while_the_leader_runs() {
+    for seed in 1..=SEEDS {
+        // Without a kept log, the node needs snapshots.
+        let change = |plan: &mut Plan| plan.sizes.entries_kept = [0, 10_000][seed as usize % 2];
+        let violations =
+            in_virtual_time(seed, async { restore_under_load(&mut Cluster::started(change, |_| {})).await });
+        assert!(violations.is_empty(), "seed {seed}: an acknowledged write is lost: {violations:?}");
+    }
+}
+
+async fn restore_under_load(cluster: &mut Cluster) -> Vec<String> {
+    let clock = three_shards(cluster).await;
+    let (kv, admin) = clients(cluster, &clock);
+    let shard = leader_of(cluster, "b").1.reader().descriptor().id;
+    admin.split_shard(shard, bank::borders()[1].clone(), None).await.unwrap();
+    sleep(SETTLED).await;
+    lead_all(cluster, &admin).await;
+    let ledger = Ledger::start(&target(cluster, &clock));
+
+    sleep_up_to(2_000).await;
+    let image = cluster.image(RESTORED);
+    sleep_up_to(3_000).await;
+    kill(cluster, ABSENT);
+    sleep_up_to(5_000).await;
+    kill(cluster, RESTORED);
+    sleep_up_to(1_000).await;
+
+    // The leader fails before it has sent the lost entries again.
+    cluster.net.change(|links| links.narrow.extend([(RESTORED, 2_000)]));
+    cluster.put_back(RESTORED, image);
+    cluster.start(RESTORED);
+    let count = groups(cluster, LEADER).len();
+    wait(PATIENCE, || groups(cluster, RESTORED).iter().filter(|it| it.has_heard_leader()).count() == count)
+        .await;
+    sleep(Duration::from_millis(50)).await;
+    sleep_up_to(500).await;
+    kill(cluster, LEADER);
+    cluster.net.change(|links| links.narrow.clear());
+    cluster.start(ABSENT);
+    sleep(SETTLED).await;
+
+    // The node gets its entries back, and votes again.
+    cluster.start(LEADER);
+    sleep(SETTLED).await;
+    wait(PATIENCE, || !groups(cluster, RESTORED).iter().any(Group::has_lost_entries)).await;
+    let writes = ledger.stop().await;
+    sleep(SETTLED).await;
+    kill(cluster, LEADER);
+
+    let pages: Vec<_> = kv.scan(ScanOptions::of(KeyRange::ALL)).try_collect().await.unwrap();
+    let items = pages.into_iter().flat_map(|page| page.items);
+    let found: BTreeMap<_, _> = items.map(|item| (item.key, item.versioned.version)).collect();
+    writes.violations(&found, &RecoveryReport::default(), Timestamp::ZERO)
+}
+
+/// No running node knows of the write, so the other two continue without it.
+#[test]
+fn a_replica_with_entries_that_the_group_has_lost_answers_no_read() {
+    simulated(async |cluster| {
+        let (kv, admin) = clients(cluster, &three_shards(cluster).await);
+        lead_all(cluster, &admin).await;
+        put(&kv, "old").await;
+        let former = leader_of(cluster, "a").1;
+
+        let image = cluster.image(RESTORED);
+        kill(cluster, ABSENT);
+        for _ in 0..5 {
+            put(&kv, "lost").await;
+        }
+        kill(cluster, RESTORED);
+        let links = [ABSENT, RESTORED].into_iter().flat_map(|other| [(LEADER, other), (other, LEADER)]);
+        cluster.net.change(|state| state.cut.extend(links));
+        cluster.put_back(RESTORED, image);
+        cluster.start(RESTORED);
+        cluster.start(ABSENT);
+        sleep(SETTLED).await;
+
+        cluster.net.change(|state| state.cut.clear());
+        let end = Instant::now() + SETTLED;
+        while Instant::now() < end {
+            let read =
+                timeout(FAILOVER_MAX, former.get(Get { key: "a".into(), read: ReadKind::Linearizable }))
+                    .await;
+            assert!(!matches!(read, Ok(Ok(_))), "a diverged replica has answered: {read:?}");
+            kv.put("b".into(), "other".into(), WriteOptions::default()).await.unwrap();
+            sleep(Duration::from_millis(10)).await;
+        }
+
+        let is_rebuilt =
+            |group: &Group| group.id() == former.group().id() && group.replica() != former.group().replica();
+        wait(PATIENCE, || groups(cluster, LEADER).iter().any(is_rebuilt)).await;
+    });
+}
+
+async fn lead_all(cluster: &Cluster, admin: &Admin) {
+    for group in groups(cluster, LEADER).iter().filter(|group| group.leading().is_err()) {
+        admin.transfer_leader(group.id(), Some(LEADER), None).await.unwrap();
+    }
+    sleep(FAILOVER_MAX).await;
+}
+
+fn groups(cluster: &Cluster, node: NodeId) -> Vec<Group> {
+    cluster.opened(node).map(|opened| opened.registry.groups()).unwrap_or_default()
+}
+
+async fn sleep_up_to(limit_ms: u64) {
+    sleep(Duration::from_millis(Randomness.below(limit_ms))).await;
+}
+
+async fn put(kv: &Kv, value: &'static str) {
+    kv.put("a".into(), value.into(), WriteOptions::default()).await.unwrap();
+}
