@@ -13,10 +13,10 @@ use quorate_api::etcd::command::{Evaluated, evaluate, value_bytes};
 use quorate_api::etcd::rights::check_leases;
 use quorate_api::etcd::txn::{Failure, History};
 use quorate_api::wire::proto::etcd::DeleteRangeResponse;
-use quorate_api::wire::request::{EtcdAnswer, EtcdCommand, EtcdRequest, EtcdResponse};
+use quorate_api::wire::request::{EtcdAnswer, EtcdCommand, EtcdRequest, EtcdResponse, TimeLeft};
 use quorate_base::env::sync::Locked;
 use quorate_base::types::keyspace::KeyspaceName;
-use quorate_base::types::{KeyRange, RequestId};
+use quorate_base::types::{KeyRange, RequestId, Timestamp};
 
 use crate::memory::abandoned::{Queued, Waiting};
 use crate::memory::budget::Budget;
@@ -135,6 +135,13 @@ pub struct WriterQueue {
     running: RunningWriters,
     /// For keyspaces without a running writer.
     first: mpsc::Sender<(KeyspaceName, Job)>,
+    /// The last session of each keyspace that has ended on this node.
+    ended: Mutex<BTreeMap<KeyspaceName, EndedSession>>,
+}
+
+struct EndedSession {
+    token: Timestamp,
+    lease_times: Vec<TimeLeft>,
 }
 
 /// The other end of a [`WriterQueue`].
@@ -152,7 +159,10 @@ impl WriterQueue {
     pub fn new() -> (WriterQueue, WriterJobs) {
         let (sender, first) = mpsc::channel(JOBS_WAITING_MAX);
         let running = RunningWriters::default();
-        (WriterQueue { running: running.clone(), first: sender }, WriterJobs { running, first })
+        (
+            WriterQueue { running: running.clone(), first: sender, ended: Mutex::default() },
+            WriterJobs { running, first },
+        )
     }
 
     /// Asks the writer of a keyspace. Fails without effect unless this node leads the shard. The request counts in `budget` if the call
@@ -165,6 +175,23 @@ impl WriterQueue {
 
         let stopping = |_| Error::Unknown { request: id, reason: "the node is stopping".to_owned() };
         answer.await.map_err(stopping)?
+    }
+
+    /// Keeps the remaining times of leases for the next session. The session with `token` must have given its last answer.
+    pub(super) fn leave_lease_times(
+        &self,
+        keyspace: KeyspaceName,
+        token: Timestamp,
+        lease_times: Vec<TimeLeft>,
+    ) {
+        self.ended.locked().insert(keyspace, EndedSession { token, lease_times });
+    }
+
+    /// The times that the session with `token` has left.
+    pub(crate) fn lease_times(&self, keyspace: &KeyspaceName, token: Timestamp) -> Option<Vec<TimeLeft>> {
+        let ended = self.ended.locked();
+        let session = ended.get(keyspace).filter(|session| session.token == token)?;
+        Some(session.lease_times.clone())
     }
 
     fn send(&self, keyspace: KeyspaceName, job: Job) -> Result<()> {

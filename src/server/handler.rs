@@ -442,6 +442,9 @@ async fn serve_internal(host: &Host, request: InternalRequest, until: Instant) -
         InternalRequest::Etcd(request) => {
             InternalResponse::Etcd(host.etcd.ask(*request, &host.admission.budgets.requests, until).await?)
         }
+        InternalRequest::LeaseTimes(keyspace, token) => {
+            InternalResponse::LeaseTimes(host.etcd.lease_times(&keyspace, token))
+        }
         InternalRequest::ApplyStep(request) => {
             InternalResponse::ApplyStep(transactions::apply_step(host, &request, forwarded).await?)
         }

@@ -452,6 +452,10 @@ impl RecordingNode {
             Request::Internal(InternalRequest::HasChanged(_, since)) => {
                 Response::Internal(InternalResponse::HasChanged(since.0 == 8))
             }
+            Request::Internal(InternalRequest::LeaseTimes(_, token)) => {
+                let times = vec![quorate::wire::request::TimeLeft { lease: -7, ticks: 9 }];
+                Response::Internal(InternalResponse::LeaseTimes(Some(times).filter(|_| token.0 == 8)))
+            }
             Request::Internal(InternalRequest::HoldKeys(_)) => Response::Internal(InternalResponse::HoldKeys),
             Request::Admin(AdminRequest::Recover(request)) => {
                 Response::Admin(AdminResponse::Recover(recovery::report(request)))

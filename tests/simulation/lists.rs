@@ -1,5 +1,5 @@
 //! Clients of etcd that create and delete keys, and count them at recent revisions. Each count must be the number of keys that
-//! a plain read of the same revision returns.
+//! a plain read of the same revision returns. They also hold leases (`leases.rs`).
 //!
 //! The simulated network does not carry the etcd API, so each node has one such client among its own tasks.
 
@@ -21,6 +21,8 @@ use quorate::wire::proto::etcd::{
 use quorate::wire::request::EtcdCommand;
 use tokio::time::{Instant, sleep};
 
+use crate::leases;
+
 const KEYS: u64 = 32;
 const SEGMENT_KEYS: usize = 2;
 /// Mean pause of a client.
@@ -39,7 +41,7 @@ impl Lists {
         self.is_running.store(true, Ordering::Relaxed);
     }
 
-    /// Lets the clients end their requests, and returns all wrong counts.
+    /// Lets the clients end their requests, and returns all violations.
     pub fn stop(&self) -> Vec<String> {
         self.is_running.store(false, Ordering::Relaxed);
         std::mem::take(&mut self.violations.lock().expect("nothing panics under this lock"))
@@ -49,10 +51,14 @@ impl Lists {
     pub async fn run(self: Arc<Lists>, host: HostCell, clock: Clock) {
         let apis = EtcdApis::new(host, clock, String::new(), None, String::new());
         let api = apis.api_with_segments(names::keyspace(), SEGMENT_KEYS);
+        tokio::join!(self.repeat(|| change_and_count(&api)), self.repeat(|| leases::hold(&api)));
+    }
+
+    async fn repeat<Check: Future<Output = Result<Option<String>>>>(&self, check: impl Fn() -> Check) {
         loop {
             sleep(Duration::from_millis(1 + Randomness.below(2 * PAUSE_MS))).await;
             if self.is_running.load(Ordering::Relaxed)
-                && let Ok(Some(violation)) = change_and_count(&api).await
+                && let Ok(Some(violation)) = check().await
             {
                 self.violations.lock().expect("nothing panics under this lock").push(violation);
             }

@@ -624,6 +624,7 @@ fn kind(request: &Request) -> &'static str {
         Request::Internal(InternalRequest::AttemptState(_)) => "attempt state",
         Request::Internal(InternalRequest::HasChanged(..)) => "has changed",
         Request::Internal(InternalRequest::HoldKeys(_)) => "hold keys",
+        Request::Internal(InternalRequest::LeaseTimes(..)) => "lease times",
         Request::Internal(InternalRequest::SurveyNode(_)) => "survey",
         Request::Internal(InternalRequest::RecoverNode(_)) => "step of a recovery",
         Request::Internal(InternalRequest::Fitness(_)) => "fitness",

@@ -1,7 +1,8 @@
 //! Leases: their changes, and when they end. Pure.
 //!
 //! Deadlines are in the memory of the writer only. They are measured in **ticks** that the writer counts while it is
-//! proven to be the writer, so that a pause of all nodes ends no lease. A new writer gives every lease its full time.
+//! proven to be the writer, so that a pause of all nodes ends no lease. A new writer gives every lease its full time,
+//! until it learns what the previous writer has left of it ([`LeaseTimes::continue_from`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,7 @@ use crate::etcd::txn::{CHANGES_MAX, Evaluation, Failure, History};
 use crate::wire::proto::etcd::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse,
 };
-use crate::wire::request::EtcdRefusal;
+use crate::wire::request::{EtcdRefusal, TimeLeft};
 
 /// Ticks in a second.
 pub const TICKS_PER_S: i64 = 2;
@@ -24,6 +25,8 @@ const TTL_S_MIN: i64 = 2;
 const TTL_S_MAX: i64 = 9_000_000_000;
 /// Leases that may end in one tick, so that other requests are answered meanwhile.
 const ENDS_PER_TICK_MAX: usize = 500;
+/// Leases whose time the next writer continues, so that they fit into one message. The others begin again.
+const PASSED_ON_MAX: usize = 150_000;
 
 /// Creates a lease.
 pub fn grant<V: History>(
@@ -81,6 +84,8 @@ pub struct LeaseTimes {
 struct LeaseTime {
     ttl_s: i64,
     ends: i64,
+    /// Whether this writer has granted or renewed the lease.
+    is_own: bool,
 }
 
 impl LeaseTimes {
@@ -93,8 +98,33 @@ impl LeaseTimes {
     pub fn begin(&mut self, id: i64, ttl_s: i64) {
         self.end(id);
         let ends = self.now.saturating_add(ttl_s.saturating_mul(TICKS_PER_S)).saturating_add(1);
-        self.leases.insert(id, LeaseTime { ttl_s, ends });
+        self.leases.insert(id, LeaseTime { ttl_s, ends, is_own: true });
         self.ends.insert((ends, id));
+    }
+
+    /// Gives a lease of an earlier writer its full time.
+    pub fn load(&mut self, id: i64, ttl_s: i64) {
+        self.begin(id, ttl_s);
+        self.leases.entry(id).and_modify(|time| time.is_own = false);
+    }
+
+    /// The remaining times for the next writer, the shortest first.
+    pub fn times_left(&self) -> Vec<TimeLeft> {
+        let ends = self.ends.iter().take(PASSED_ON_MAX);
+        ends.map(|(ends, id)| TimeLeft { lease: *id, ticks: ends - self.now }).collect()
+    }
+
+    /// Shortens the loaded leases that were not renewed since. `times` are those of the writer directly before this one, after
+    /// its last answer.
+    pub fn continue_from(&mut self, times: Vec<TimeLeft>) {
+        for TimeLeft { lease, ticks } in times {
+            // The count of this writer has begun at 0.
+            if let Some(time) = self.leases.get_mut(&lease).filter(|time| !time.is_own && ticks < time.ends) {
+                self.ends.remove(&(time.ends, lease));
+                self.ends.insert((ticks, lease));
+                time.ends = ticks;
+            }
+        }
     }
 
     /// Gives a lease its full time again and returns it. `None`: the lease has ended.
@@ -138,6 +168,22 @@ mod tests {
         let mut ticks = || (0..10).find(|_| !times.tick().is_empty());
         assert_eq!(ticks(), Some(4), "5 ticks, of which the first may be almost over");
         assert!(times.is_empty());
+    }
+
+    #[test]
+    fn the_next_writer_continues_the_times_of_leases_that_it_has_not_renewed() {
+        let mut previous = LeaseTimes::default();
+        let mut next = LeaseTimes::default();
+        for id in [7, 8] {
+            previous.begin(id, 10);
+            next.load(id, 10);
+        }
+        (0..12).for_each(|_| assert!(previous.tick().is_empty()));
+
+        next.renew(8);
+        (0..2).for_each(|_| assert!(next.tick().is_empty()));
+        next.continue_from(previous.times_left());
+        assert_eq!([next.remaining(7), next.remaining(8)], [Some((3, 10)), Some((9, 10))]);
     }
 
     #[test]

@@ -7548,6 +7548,39 @@ pub struct HasChangedResponse {
     #[prost(bool, tag = "1")]
     pub changed: bool,
 }
+/// Asks for the remaining times of leases.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadLeaseTimesRequest {
+    /// The keyspace of the leases.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The token of the session.
+    #[prost(fixed64, tag = "2")]
+    pub token: u64,
+}
+/// The response to ReadLeaseTimesRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadLeaseTimesResponse {
+    /// Whether this session is the last one that has ended on the receiver. If not, there are no times.
+    #[prost(bool, tag = "1")]
+    pub has_ended: bool,
+    /// Up to 150,000 leases.
+    #[prost(message, repeated, tag = "2")]
+    pub times: ::prost::alloc::vec::Vec<read_lease_times_response::TimeLeft>,
+}
+/// Nested message and enum types in `ReadLeaseTimesResponse`.
+pub mod read_lease_times_response {
+    /// The remaining time of one lease.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct TimeLeft {
+        /// The id of the lease.
+        #[prost(sfixed64, tag = "1")]
+        pub lease: i64,
+        /// In half seconds.
+        #[prost(int64, tag = "2")]
+        pub ticks: i64,
+    }
+}
 /// Delays writes of keys, or ends that.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HoldKeysRequest {

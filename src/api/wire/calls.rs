@@ -402,6 +402,12 @@ impl Outgoing {
                 let response = self.transport().has_changed(request).await?;
                 Ok(InternalResponse::HasChanged(response.into_inner().changed))
             }
+            InternalRequest::LeaseTimes(keyspace, token) => {
+                let request =
+                    self.wrap(v1::ReadLeaseTimesRequest { keyspace: keyspace.to_string(), token: token.0 });
+                let response = self.transport().read_lease_times(request).await?;
+                Ok(InternalResponse::LeaseTimes(etcd::lease_times_of(response.into_inner())))
+            }
             InternalRequest::HoldKeys(hold) => {
                 self.transport().hold_keys(self.wrap(transactions::hold_out(hold))).await?;
                 Ok(InternalResponse::HoldKeys)

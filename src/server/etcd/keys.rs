@@ -197,6 +197,17 @@ impl StoredKeys {
         Ok((found, answered.as_of))
     }
 
+    /// Reads the version that a key had at a timestamp.
+    pub(super) async fn get_at(
+        &self,
+        key: &Key,
+        at: Timestamp,
+        until: Instant,
+    ) -> Result<Option<StoredValue>> {
+        let get = KeyRequest::get(Get { key: self.0.keyspace.with_prefix(key), read: ReadKind::At(at) });
+        Ok(ask(self.host()?, get, until).await?.0)
+    }
+
     /// Brings keys into the cache of the local replica, if its disk is slow.
     pub(super) async fn read_early(&self, keys: impl IntoIterator<Item = Key>) {
         let keys: Vec<Key> = keys.into_iter().map(|key| self.0.keyspace.with_prefix(&key)).collect();

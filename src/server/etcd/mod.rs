@@ -37,6 +37,7 @@ mod feed;
 mod key_counts;
 mod key_counts_driver;
 mod leader_checks;
+mod lease_times;
 mod long_requests;
 mod members;
 mod missed_records;

@@ -30,6 +30,7 @@ use quorate_base::types::{Key, Timestamp};
 use quorate_cluster::raft::Leadership;
 
 use crate::etcd::keys::StoredKeys;
+use crate::etcd::lease_times;
 use crate::etcd::long_requests::LongRequests;
 use crate::etcd::state::AppliedState;
 use crate::etcd_jobs::Job;
@@ -134,6 +135,9 @@ impl Session {
         // The first tick is immediate.
         ticks.tick().await;
         let mut is_closed = false;
+        // Requests do not wait for the previous writer, since its node may be down.
+        let mut previous_times = lease_times::fetch(self.keys.clone(), self.token).boxed();
+        let mut awaits_times = !self.leases.is_empty();
         loop {
             while let Some(job) = self.next_job() {
                 if let Err(Broken) = self.start(job).await {
@@ -153,6 +157,10 @@ impl Session {
                     Outcome::NoEffect(_) | Outcome::Unknown(_) => return self.end(Some((pending, outcome))).await,
                 },
                 () = leadership_ended(&mut self.leadership, self.term) => return self.end(None).await,
+                times = &mut previous_times, if awaits_times => {
+                    awaits_times = false;
+                    self.leases.continue_from(times);
+                }
                 _ = ticks.tick(), if !self.leases.is_empty() => self.tick(),
                 job = jobs.recv(), if has_capacity && (is_done || !is_closed) => match job {
                     Some(job) => self.accept(job, jobs).await,
@@ -459,6 +467,14 @@ impl Session {
                     }
                 }
             }
+        }
+
+        if let Ok(host) = self.keys.host() {
+            host.etcd.leave_lease_times(
+                self.keys.keyspace().name.clone(),
+                self.token,
+                self.leases.times_left(),
+            );
         }
         let jobs = self.waiting.into_iter().chain(self.long_requests.into_jobs()).chain(later);
         jobs.filter(Job::is_of_client).collect()

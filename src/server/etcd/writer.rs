@@ -201,7 +201,7 @@ fn load(state: &AppliedState) -> Result<(Option<i64>, LeaseTimes)> {
         for (stored, bytes) in &found.items {
             let lease: Lease = names::decode("a lease", bytes).map_err(|e| Error::Internal(e.to_string()))?;
             let id = names::lease_of(stored).unwrap_or_default();
-            leases.begin(id, if lease.is_ending { 0 } else { lease.ttl_s });
+            leases.load(id, if lease.is_ending { 0 } else { lease.ttl_s });
         }
 
         match found.items.last() {

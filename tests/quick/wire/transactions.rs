@@ -32,6 +32,8 @@ pub(super) fn requests() -> Vec<Request> {
             action: HoldAction::DelayWrites(7.try_into().ok()),
         }),
         InternalRequest::Clock,
+        InternalRequest::LeaseTimes("etcd".parse().unwrap(), Timestamp(8)),
+        InternalRequest::LeaseTimes("etcd".parse().unwrap(), Timestamp(9)),
     ];
     requests.into_iter().map(Request::Internal).collect()
 }

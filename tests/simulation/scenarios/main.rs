@@ -12,6 +12,7 @@ mod etcd_leases;
 mod expiry;
 mod history;
 mod levels;
+mod moving_leaders;
 mod overload;
 mod promises;
 mod ranges;

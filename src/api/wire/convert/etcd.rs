@@ -5,14 +5,15 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use quorate_base::types::RequestId;
-use quorate_base::types::keyspace::ETCD_KEYSPACE;
+use quorate_base::types::Timestamp;
+use quorate_base::types::keyspace::{ETCD_KEYSPACE, KeyspaceName};
 
 use crate::error::{Effect, Error, Result};
 use crate::wire::convert::{decode_range, encode_range, required};
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::etcd_request::Request;
 use crate::wire::proto::v1::etcd_response::Result as Outcome;
-use crate::wire::request::{EtcdAnswer, EtcdCommand, EtcdRefusal, EtcdRequest, EtcdResponse};
+use crate::wire::request::{EtcdAnswer, EtcdCommand, EtcdRefusal, EtcdRequest, EtcdResponse, TimeLeft};
 
 /// The text of etcd for a request that may have taken effect.
 const TIMED_OUT: &str = "etcdserver: request timed out";
@@ -84,6 +85,25 @@ fn decode_command(request: Request) -> Result<EtcdCommand> {
         }
         Request::InKeyspace(_) => return Err(Error::invalid("in_keyspace", "contains another one")),
     })
+}
+
+/// The keyspace and the token of a session.
+pub fn session_of(request: v1::ReadLeaseTimesRequest) -> Result<(KeyspaceName, Timestamp)> {
+    let keyspace = request.keyspace.parse().map_err(|reason: String| Error::invalid("keyspace", reason))?;
+    Ok((keyspace, Timestamp(request.token)))
+}
+
+pub fn lease_times_out(times: Option<Vec<TimeLeft>>) -> v1::ReadLeaseTimesResponse {
+    let encode = |TimeLeft { lease, ticks }| v1::read_lease_times_response::TimeLeft { lease, ticks };
+    v1::ReadLeaseTimesResponse {
+        has_ended: times.is_some(),
+        times: times.into_iter().flatten().map(encode).collect(),
+    }
+}
+
+pub fn lease_times_of(response: v1::ReadLeaseTimesResponse) -> Option<Vec<TimeLeft>> {
+    let times = response.times.into_iter().map(|time| TimeLeft { lease: time.lease, ticks: time.ticks });
+    if response.has_ended { Some(times.collect()) } else { None }
 }
 
 pub fn answer_out(answer: EtcdAnswer) -> v1::EtcdResponse {

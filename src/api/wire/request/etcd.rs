@@ -43,6 +43,13 @@ requests! {
     lease_time_to_live: LeaseTimeToLive(query: etcd::LeaseTimeToLiveRequest) -> response: etcd::LeaseTimeToLiveResponse;
 }
 
+/// The remaining time of a lease when a session of the writer has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TimeLeft {
+    pub lease: i64,
+    pub ticks: i64,
+}
+
 /// The response, or why the request is refused.
 pub type EtcdAnswer<A = EtcdResponse> = Result<A, EtcdRefusal>;
 

@@ -1,6 +1,7 @@
 //! Requests between nodes, except Raft messages, and their responses. Pure.
 
 use quorate_base::types::access::AccessChange;
+use quorate_base::types::keyspace::KeyspaceName;
 use quorate_base::types::placement::{PlacementAnswer, PlacementCommand, ReportReply};
 use quorate_base::types::report::Report;
 use quorate_base::types::samples::{HistoryPart, HistoryQuery};
@@ -12,7 +13,7 @@ use crate::wire::merge::{MergeReply, MergeRequest};
 use crate::wire::request::{
     AttemptQuestion, Check, CheckResult, Confirmation, CreateReplica, Creation, EtcdAnswer, EtcdRequest,
     Fitness, FormRequest, FormResponse, HoldKeys, JoinRequest, JoinResponse, MembershipStatus, NodeSurvey,
-    QuietAnswer, QuietHeartbeats, RecoveryStep, ReplicaName, Route, StepRequest, requests,
+    QuietAnswer, QuietHeartbeats, RecoveryStep, ReplicaName, Route, StepRequest, TimeLeft, requests,
 };
 
 requests! {
@@ -49,6 +50,9 @@ requests! {
     merge: Merge(request: MergeRequest) -> reply: MergeReply;
     /// A request of the etcd API. For the leader of the keyspace's shard.
     etcd: Etcd(request: Box<EtcdRequest>) -> answer: EtcdAnswer;
+    /// Returns the remaining times of the leases in a keyspace of etcd clients, if the session with this token is the last one
+    /// that has ended on the receiving node.
+    lease_times: LeaseTimes(keyspace: KeyspaceName, token: Timestamp) -> times: Option<Vec<TimeLeft>>;
     /// Applies a step of a write to several shards. For the leader of the shard.
     apply_step: ApplyStep(request: Box<StepRequest>) -> outcome: StepOutcome;
     /// Returns whether an attempt to write to several shards can still commit. For the leader of its first shard.

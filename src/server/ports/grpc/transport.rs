@@ -238,6 +238,14 @@ impl Transport for TransportService {
         self.serve(request, read, ask, |changed| v1::HasChangedResponse { changed }).await
     }
 
+    async fn read_lease_times(
+        &self,
+        request: Request<v1::ReadLeaseTimesRequest>,
+    ) -> Result<Response<v1::ReadLeaseTimesResponse>, Status> {
+        let ask = |(keyspace, token)| InternalRequest::lease_times(keyspace, token);
+        self.serve(request, etcd::session_of, ask, etcd::lease_times_out).await
+    }
+
     async fn read_history(
         &self,
         request: Request<v1::ReadHistoryRequest>,
