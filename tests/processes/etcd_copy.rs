@@ -214,6 +214,25 @@ async fn a_source_that_compacts_each_revision_is_copied() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_copy_stays_closed_while_a_client_writes_to_the_source() {
+    let Some(both) = Both::start().await else { return };
+    let Both { old, new, .. } = &both;
+    put_many(old).await;
+    let has_ended = Cell::new(false);
+    let write = async {
+        for number in (0_u64..).take_while(|_| !has_ended.get()) {
+            put(old, "counter", number.to_string(), 0).await;
+        }
+    };
+    let (copied, ()) = tokio::join!(both.copy("--finish").inspect(|_| has_ended.set(true)), write);
+    let (_, refusal) = copied.unwrap_err();
+    assert!(refusal.contains("stop all writers") && refusal.contains("stays closed"), "{refusal}");
+
+    both.copy("--finish").await.unwrap();
+    assert!(all(new).await.unwrap().kvs == all(old).await.unwrap().kvs, "the keys differ");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_refused_copy_changes_nothing_and_a_repeated_one_leaves_no_mixture() {
     let Some(both) = Both::start().await else { return };
     let Both { old, new, .. } = &both;

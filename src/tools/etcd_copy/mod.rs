@@ -68,6 +68,10 @@ pub enum CopyError {
     NoKeys,
     #[error("another copy or a restore has taken over the keyspace; this copy has stopped")]
     Replaced,
+    #[error(
+        "a client has changed keys after their comparison, and these changes would be lost; stop all writers"
+    )]
+    StillWritten,
     #[error("the copy differs from the source: {0}")]
     Different(String),
 }
@@ -91,7 +95,7 @@ pub struct Finished {
     pub revision: i64,
     pub keys: u64,
     pub leases: u64,
-    /// Whether keys of the source have changed after its revision.
+    /// Whether keys with a lease were deleted in the source after its revision. Any other change ends the copy.
     pub is_outdated: bool,
 }
 
@@ -230,7 +234,14 @@ impl EtcdCopy {
         self.target.align(&names::leases(), &leases).await?;
         let attachments = pass.attached.iter().map(|(id, key)| (names::attachment(*id, key), Value::new()));
         self.target.align(&names::all_attachments(), &attachments.collect()).await?;
-        let (newest, is_outdated) = self.source.changed_since(pass.revision, pass.keys).await?;
+
+        let (newest, keys) = self.source.head().await?;
+        let unleased = pass.keys - pass.attached.len() as u64;
+        if newest != pass.revision && self.source.is_written_since(pass.revision, unleased).await? {
+            return Err(CopyError::StillWritten);
+        }
+        let is_outdated = keys != pass.keys;
+
         // No client can have seen a revision of such a source. The address may be wrong, so another copy must be possible.
         let revision = if newest == UNUSED_REVISION && leases.is_empty() && !self.target.was_closed {
             self.target.leave_unused().await?;

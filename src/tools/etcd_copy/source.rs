@@ -115,21 +115,20 @@ impl Source {
         Pages { client: &self.client, request: Some(request) }
     }
 
-    /// The newest revision, and whether the keys have changed since a revision in which there were so many.
-    pub(super) async fn changed_since(&self, revision: i64, keys: u64) -> Result<(i64, bool), SourceError> {
-        let (newest, count) = self.head().await?;
-        if newest == revision || count != keys {
-            return Ok((newest, count != keys));
-        }
+    /// Whether a client has changed keys since a revision, in which `unleased` keys had no lease. Deleted keys with a lease do
+    /// not count, since leases end by themselves.
+    pub(super) async fn is_written_since(&self, revision: i64, unleased: u64) -> Result<bool, SourceError> {
+        let mut unleased_now = 0;
         for part in &self.parts {
             let mut pages = self.pages(part, 0, true);
             while let Some(page) = pages.next().await? {
                 if page.kvs.iter().any(|kv| kv.mod_revision > revision) {
-                    return Ok((newest, true));
+                    return Ok(true);
                 }
+                unleased_now += page.kvs.iter().filter(|kv| kv.lease == 0).count() as u64;
             }
         }
-        Ok((newest, false))
+        Ok(unleased_now != unleased)
     }
 
     pub(super) async fn events_after(

@@ -144,8 +144,7 @@ impl CopyArgs {
         let Finished { source_revision, revision, keys, leases, is_outdated } = finished;
         if is_outdated {
             context.environment.notify(format!(
-                "warning: keys at {} have changed after revision {source_revision}, and the copy lacks these changes; \
-                 a client still writes there, or a lease has ended",
+                "keys with a lease were deleted at {} after revision {source_revision}; the copy has them until their leases end",
                 self.from
             ));
         }
@@ -189,9 +188,8 @@ impl CopyArgs {
                 Failure::bad_input(of_source)
             }
             CopyError::Source(SourceError::Unavailable(_)) => Failure::unreachable(of_source),
-            CopyError::Source(SourceError::Refused(_) | SourceError::Compacted | SourceError::TooLong) => {
-                Failure::error(of_source)
-            }
+            CopyError::Source(SourceError::Refused(_) | SourceError::Compacted | SourceError::TooLong)
+            | CopyError::StillWritten => Failure::error(of_source),
             // Earlier parts were stored, and no client can delete keys in a closed keyspace.
             CopyError::Target(Error::KeyspaceFull { name, limit_bytes }) => {
                 let message =
