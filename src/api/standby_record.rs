@@ -45,6 +45,9 @@ pub struct Progress {
     /// The time of the last recovery of the source that the standby follows, as in the setting of the source.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_recovery: Option<String>,
+    /// The same for the last recovery of the standby itself that a run has noticed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_recovery: Option<String>,
 }
 
 impl Progress {

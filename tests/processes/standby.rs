@@ -279,7 +279,15 @@ async fn after_the_loss_of_the_source_the_standby_has_its_state_at_the_printed_t
     let complete = Timestamp::from_wall(progress.complete.wall_ms() - 3_600_000);
     pair.put_as_run(PROGRESS_KEY, Progress { complete, ..progress }.encode()).await;
     pair.put_as_run("deleted".into(), "long-ago".into()).await;
-    let _second = pair.copy();
+    let mut second = pair.copy();
+    pair.two_more_rounds().await;
+
+    // As if a recovery of the standby had lost the deletion of a key.
+    second.kill().await.unwrap();
+    let own_recovery = Some("earlier".to_owned());
+    pair.put_as_run(PROGRESS_KEY, Progress { own_recovery, ..pair.progress().await }.encode()).await;
+    pair.put_as_run("returned".into(), "in-a-recovery".into()).await;
+    let _third = pair.copy();
     pair.two_more_rounds().await;
 
     pair.link.cut(true);

@@ -9,6 +9,7 @@
 //! | [`standby_record`](quorate_api::standby_record) | the record in the standby that says how far it is |
 //! | [`source`] | reads the changes of a round |
 //! | [`target`] | writes to the standby, as long as no other process has taken over |
+//! | `own_recovery` | notices that the standby has lost writes in a recovery |
 //! | [`run`] | repeats rounds |
 //! | [`users`] | copies users and roles, beside the rounds |
 //! | [`closing`] | closes the source before a planned promotion, and opens it again |
@@ -17,6 +18,7 @@
 
 pub mod source;
 pub mod target;
+mod own_recovery;
 pub mod run;
 pub mod users;
 pub mod closing;

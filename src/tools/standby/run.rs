@@ -20,6 +20,7 @@ use quorate_client::kv::ScanOptions;
 use quorate_client::snapshot::Survey;
 
 use crate::backup::etcd::has_keys;
+use crate::standby::own_recovery;
 use crate::standby::source::{Found, Source};
 use crate::standby::target::{Stored, Target};
 
@@ -130,6 +131,7 @@ impl Run {
 
     async fn round(&mut self) -> Result<()> {
         self.standby.mark().await?;
+        own_recovery::check(&mut self.standby.target).await?;
         let after = self.progress().complete;
         if after == Timestamp::ZERO {
             self.standby.target.progress.source_recovery = self.source.recovery().await?;
