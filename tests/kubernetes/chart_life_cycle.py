@@ -86,6 +86,7 @@ class LifeCycle(Release):
         self.step(self.check_zones)
         self.step(self.delete_a_pod)
         self.step(self.render_the_change_to_cert_manager)
+        self.step(self.render_the_removal_of_users)
         self.step(self.add_and_remove_read_replicas)
         self.step(self.grow_to_five_pods)
         self.step(self.shrink_to_three_pods)
@@ -169,6 +170,13 @@ class LifeCycle(Release):
             self.api.define_kind("cert-manager.io", kind)
         rendered = self.admin.run(f"{UPGRADE} --set tls.mode=certManager --dry-run=server")
         assert "commonName: Quorate CA shop.db\n" in rendered and "{algorithm: RSA," in rendered, rendered
+
+    def render_the_removal_of_users(self) -> None:
+        deletion = '["user","delete","--if-exists","--timeout=60s","orders"]'
+        assert deletion not in self.admin.run(f"{UPGRADE} --dry-run=server")
+        assert deletion in self.admin.run(
+            "helm upgrade db deploy/helm/quorate --reset-values --dry-run=server"
+        )
 
     def add_and_remove_read_replicas(self) -> None:
         voters = self.pods()

@@ -50,6 +50,19 @@ spec:
     - ports:
         - port: 7402
 ---
+# Source: quorate/templates/removed-users.yaml
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: "db-users"
+  namespace: "shop"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "db"
+    app.kubernetes.io/managed-by: Helm
+data:
+  names: "backup prometheus"
+---
 # Source: quorate/templates/service-monitor.yaml
 apiVersion: v1
 kind: Service

@@ -64,6 +64,19 @@ metadata:
 data:
   quorate.json: ...
 ---
+# Source: quorate/templates/removed-users.yaml
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: "db-users"
+  namespace: "shop"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "db"
+    app.kubernetes.io/managed-by: Helm
+data:
+  names: "backup orders prometheus"
+---
 # Source: quorate/templates/services.yaml
 apiVersion: v1
 kind: Service

@@ -76,6 +76,7 @@ async fn roles_and_users_are_changed_and_deleted() {
         "user set ann --role range",
         "role delete viewer",
         "user delete ann",
+        "user delete ann --if-exists",
         "user delete certified",
     ];
     run_all(&cluster, &commands).await;

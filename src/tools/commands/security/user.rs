@@ -23,7 +23,7 @@ use quorate_client::Admin;
 use crate::commands::admin::access;
 use crate::commands::admin::limit;
 use crate::commands::common::context::Context;
-use crate::commands::common::failure::Failure;
+use crate::commands::common::failure::{EXIT_NOT_FOUND, Failure};
 use crate::commands::common::render::{NONE, table};
 
 /// Longer than any password. The first line of another file is refused.
@@ -416,15 +416,25 @@ Example:
 pub struct DeleteArgs {
     /// Name of the user
     name: String,
+    /// Succeed also if the user does not exist
+    #[arg(long)]
+    if_exists: bool,
 }
 
-async fn delete(DeleteArgs { name }: DeleteArgs, context: &Context) -> Result<(), Failure> {
+async fn delete(DeleteArgs { name, if_exists }: DeleteArgs, context: &Context) -> Result<(), Failure> {
     if name == CERTIFIED {
         return accept_certified(false, context).await;
     }
     let name: AccessName = name.parse().map_err(Failure::bad_input)?;
-    access::change(AccessChange::DeleteUser(name.clone()), &context.admin()?, context).await?;
-    context.print_result(json!({ "name": name.as_str() }), &format!("deleted user {name}"))
+    let line = match access::change(AccessChange::DeleteUser(name.clone()), &context.admin()?, context).await
+    {
+        Ok(()) => format!("deleted user {name}"),
+        Err(failure) if if_exists && failure.exit_code == EXIT_NOT_FOUND => {
+            format!("user {name} does not exist")
+        }
+        Err(failure) => return Err(failure),
+    };
+    context.print_result(json!({ "name": name.as_str() }), &line)
 }
 
 async fn accept_certified(accepts: bool, context: &Context) -> Result<(), Failure> {
