@@ -90,8 +90,8 @@ pub enum Error {
     /// This attempt changed nothing. If there was no earlier attempt, retry with a new id. Otherwise the
     /// error becomes [`Error::TooLateToKnow`].
     #[error(
-        "the request id is {} s behind the cluster's clock, so the result of an earlier attempt is unknown; if \
-         there was none, retry with a new id",
+        "the request id is {} s behind the cluster's clock, and older than the results that the cluster remembers, so \
+         the result of an earlier attempt is unknown; if there was none, retry with a new id",
         by.as_secs()
     )]
     ClockBehind {
@@ -102,7 +102,8 @@ pub enum Error {
     },
     /// The request id is older than the results that the shard remembers. The write may have been applied.
     #[error(
-        "the result of the write is unknown: results are remembered for {} s only",
+        "the result of the write is unknown: results are remembered for {} s only, and not across a restore, a \
+         promotion or a recovery",
         retry_window.as_secs()
     )]
     TooLateToKnow {

@@ -8,8 +8,8 @@ use futures::future::join_all;
 
 use quorate_api::error::{Advice, Error, Result};
 use quorate_api::wire::request::{
-    AddReplica, AdminRequest, ChangesPage, GroupStatus, HoldHistory, KeyRequest, NodeStatus, OverviewQuery,
-    RaiseTimestamp, ReadChanges, ReadableShard, Recover, ReplicaName, SplitShard, StatusQuery,
+    AddReplica, AdminRequest, BeginHistory, ChangesPage, GroupStatus, HoldHistory, KeyRequest, NodeStatus,
+    OverviewQuery, RaiseTimestamp, ReadChanges, ReadableShard, Recover, ReplicaName, SplitShard, StatusQuery,
     TransferLeader,
 };
 use quorate_base::types::access::{AccessCopy, AccessOverview};
@@ -393,6 +393,17 @@ impl Admin {
         deadline: Option<Duration>,
     ) -> Result<ShardDescriptor> {
         Ok(*self.sender.send(KeyRequest::hold_history(HoldHistory { key, from }), deadline).await?)
+    }
+
+    /// Makes the shard with a key refuse watches, reads and request ids from before a timestamp, because they can belong
+    /// to another cluster. Changes no key. Cancel-safe.
+    pub async fn begin_history(
+        &self,
+        key: Key,
+        at: Timestamp,
+        deadline: Option<Duration>,
+    ) -> Result<ShardDescriptor> {
+        Ok(*self.sender.send(KeyRequest::begin_history(BeginHistory { key, at }), deadline).await?)
     }
 
     /// One page of the versions that were made in a span of time. The shard's last timestamp must have reached the end of

@@ -131,6 +131,16 @@ impl Snapshots {
         failed.pop().map_or(Ok(()), |(_, error)| Err(error))
     }
 
+    /// Calls [`Admin::begin_history`] for all shards of a range. Cancel-safe.
+    ///
+    /// # Errors
+    /// The error of one shard. The history of the others has begun.
+    pub async fn begin_history(&self, range: &KeyRange, at: Timestamp) -> Result<()> {
+        let ask = |key| self.admin.begin_history(key, at, Some(RAISE_WAIT));
+        let (_, mut failed) = ask_shards(range, &self.known().await?, ask, |shard| &shard.range).await;
+        failed.pop().map_or(Ok(()), |(_, error)| Err(error))
+    }
+
     /// The ranges of the shards. Only a hint, so that most shards are asked at once.
     async fn known(&self) -> Result<Vec<KeyRange>> {
         let cluster = self.admin.cluster_with_retries(STATUS_WAIT).await?;

@@ -22,7 +22,7 @@ async fn each_acknowledged_write_of_an_audited_key_has_one_line_with_its_version
     let rig = etcd::start_with(3, make).await;
     let nodes = &rig.endpoints();
     run(nodes, "keyspace create orders --hash --parts 2").await;
-    run(nodes, "put other secret").await;
+    let first = run(nodes, "put other secret").await.replace("version ", "");
     run(nodes, "put --keyspace orders 2 secret").await;
     let mut expected = Vec::new();
     for node in 0..3 {
@@ -38,7 +38,7 @@ async fn each_acknowledged_write_of_an_audited_key_has_one_line_with_its_version
         }
     }
     // A revert writes the stored key, which has a bucket.
-    run(nodes, "revert --keyspace orders --to 9m --yes").await;
+    run(nodes, &format!("revert --keyspace orders --to {} --yes", first.trim())).await;
     let newest = run(nodes, "history --keyspace orders 10 -o json").await;
     let newest: Json = serde_json::from_str(newest.lines().next().unwrap()).unwrap();
     expected.push(format!("delete 'orders/10' {}", newest["version"]));

@@ -18,7 +18,9 @@ async fn the_past_is_read_in_all_shards_and_recent_values_without_a_majority() {
     let last = run(nodes, "put a 2").await.replace("version ", "");
     assert_eq!(run(nodes, &at_first).await, "a\t1\nz\t1\n");
     assert_eq!(run(nodes, "scan --at now").await, "a\t2\nz\t2\n");
-    assert_eq!(try_run(nodes, "get a --at 5m").await.unwrap_err().0, 4);
+    let before_first = first.trim().parse::<u64>().unwrap() - 1;
+    assert_eq!(try_run(nodes, &format!("get a --at {before_first}")).await.unwrap_err().0, 4);
+    assert_eq!(try_run(nodes, "get a --at 5m").await.unwrap_err().0, 3, "the cluster is younger");
     assert_eq!(try_run(nodes, "get a --at 1h").await.unwrap_err().0, 3);
 
     let alone = &rig.processes.client_address(0);

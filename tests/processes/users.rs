@@ -197,15 +197,17 @@ fn check_history_and_revert(dir: &Path, rig: &Rig) {
     let created = root("user create editor --role past-reader --role past-writer --token -o json");
     let created: serde_json::Value = serde_json::from_str(&created).unwrap();
     fs::write(dir.join("editor.token"), created["token"].as_str().unwrap()).unwrap();
+    let before = root("put past/first 1").replace("version ", "");
     root("put past/a 1");
     root("put past/b 1");
     for (words, expected) in [
         ("history past/b", "VERSION"),
         ("history secret/a", "editor may not do this"),
-        ("revert --all --to 9m --yes", "the right to read"),
-        ("revert --prefix past/ --to 9m --yes", "past/b\\x00); nothing was changed"),
-        ("revert --prefix past/a --to 9m --yes", "1 deleted"),
+        ("revert --all --to BEFORE --yes", "the right to read"),
+        ("revert --prefix past/ --to BEFORE --yes", "past/b\\x00); nothing was changed"),
+        ("revert --prefix past/a --to BEFORE --yes", "1 deleted"),
     ] {
+        let words = words.replace("BEFORE", before.trim());
         let (_, output) = run(dir, rig, 0, &words.split(' ').collect::<Vec<_>>(), Some("editor.token"));
         assert!(output.contains(expected), "{words}: {output}");
     }

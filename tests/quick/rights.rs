@@ -24,9 +24,9 @@ use quorate::types::{
 };
 use quorate::wire::proto::DESCRIPTORS;
 use quorate::wire::request::{
-    AddReplica, AdminRequest, AdminResponse, BatchGet, Get, GroupStatus, HoldHistory, KeyRequest, NodeStatus,
-    OverviewQuery, RaiseTimestamp, ReadChanges, ReplicaName, Request, Response, RoutingRequest,
-    RoutingResponse, Scan, ShardRoute, SplitShard, StatusQuery, TransferLeader, WatchShard,
+    AddReplica, AdminRequest, AdminResponse, BatchGet, BeginHistory, Get, GroupStatus, HoldHistory,
+    KeyRequest, NodeStatus, OverviewQuery, RaiseTimestamp, ReadChanges, ReplicaName, Request, Response,
+    RoutingRequest, RoutingResponse, Scan, ShardRoute, SplitShard, StatusQuery, TransferLeader, WatchShard,
 };
 
 const KNOWN: Need = Need::Level(Level::None);
@@ -69,6 +69,7 @@ fn rows() -> Vec<(&'static str, Need, Request)> {
         ),
         ("Cluster/RaiseTimestamp", Need::Keys, Request::Keys(raise_timestamp())),
         ("Cluster/HoldHistory", Need::Keys, Request::Keys(hold_history())),
+        ("Cluster/BeginHistory", Need::Keys, Request::Keys(begin_history())),
         ("Kv/Watch", Need::Keys, Request::Keys(follow(KeyRange::ALL))),
         ("Kv/Follow", Need::Keys, Request::Keys(follow(KeyRange::ALL))),
         ("Kv/Requests", Need::Keys, Request::Keys(get("k"))),
@@ -127,6 +128,10 @@ fn follow(range: KeyRange) -> KeyRequest {
 
 fn hold_history() -> KeyRequest {
     KeyRequest::HoldHistory(HoldHistory { key: "k".into(), from: Timestamp(1) })
+}
+
+fn begin_history() -> KeyRequest {
+    KeyRequest::BeginHistory(BeginHistory { key: "k".into(), at: Timestamp(1) })
 }
 
 fn raise_timestamp() -> KeyRequest {
@@ -265,7 +270,7 @@ fn every_key_of_a_request_needs_a_right() {
         assert!(matches!(error, Error::PermissionDenied { .. }), "{request:?}: {error}");
     }
     let viewer = subject(Rights::on_all_keys(Level::View));
-    for request in [raise_timestamp(), hold_history()] {
+    for request in [raise_timestamp(), hold_history(), begin_history()] {
         assert!(matches!(check_keys(&viewer, &request), Err(Error::PermissionDenied { .. })));
     }
     let error = check_keys(&ann, &scan(KeyRange::ALL)).unwrap_err().to_string();

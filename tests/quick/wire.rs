@@ -52,13 +52,13 @@ use quorate::wire::proto::v1::kv_client::KvClient;
 use quorate::wire::proto::v1::placement_client::PlacementClient;
 use quorate::wire::request::{
     APPENDS_IN_FLIGHT_MAX, AddReplica, AdminRequest, AdminResponse, AppendRequest, AppendResponse, BatchGet,
-    BecomeLeader, Call, ChangesPage, Channel, Check, CheckResult, Confirmation, ConsistentSnapshot,
-    CreateReplica, Creation, Fitness, FormRequest, FormResponse, Get, GroupStatus, HashedRange, HoldHistory,
-    InitialNode, InternalRequest, InternalResponse, JoinRequest, JoinResponse, KeyRequest, KeyResponse,
-    MembershipStatus, NodeStatus, Page, QuietAnswer, QuietHeartbeat, QuietHeartbeats, RaftRequest,
-    RaftResponse, RaiseTimestamp, ReadChanges, ReadableShard, ReplicaName, Request, Response, Route,
-    RoutingRequest, RoutingResponse, Scan, Service, ShardRoute, SnapshotHeader, SplitShard, StatusQuery,
-    TransferLeader, Unordered, VoteRequest, VoteResponse, WatchShard, WatchedShard,
+    BecomeLeader, BeginHistory, Call, ChangesPage, Channel, Check, CheckResult, Confirmation,
+    ConsistentSnapshot, CreateReplica, Creation, Fitness, FormRequest, FormResponse, Get, GroupStatus,
+    HashedRange, HoldHistory, InitialNode, InternalRequest, InternalResponse, JoinRequest, JoinResponse,
+    KeyRequest, KeyResponse, MembershipStatus, NodeStatus, Page, QuietAnswer, QuietHeartbeat,
+    QuietHeartbeats, RaftRequest, RaftResponse, RaiseTimestamp, ReadChanges, ReadableShard, ReplicaName,
+    Request, Response, Route, RoutingRequest, RoutingResponse, Scan, Service, ShardRoute, SnapshotHeader,
+    SplitShard, StatusQuery, TransferLeader, Unordered, VoteRequest, VoteResponse, WatchShard, WatchedShard,
 };
 use quorate::wire::status;
 use quorate::wire::status::SentCall;
@@ -346,6 +346,9 @@ impl RecordingNode {
             }
             Request::Keys(KeyRequest::HoldHistory(_)) => {
                 Response::Keys(KeyResponse::HoldHistory(Box::new(shard_descriptor())))
+            }
+            Request::Keys(KeyRequest::BeginHistory(_)) => {
+                Response::Keys(KeyResponse::BeginHistory(Box::new(shard_descriptor())))
             }
             Request::Keys(KeyRequest::RaiseTimestamp(raise)) => {
                 Response::Keys(KeyResponse::RaiseTimestamp(Box::new(ReadableShard {
@@ -938,6 +941,7 @@ fn one_of_each_request() -> Vec<Request> {
             skip_undecided: true,
         })),
         Request::Keys(KeyRequest::HoldHistory(HoldHistory { key: key(), from: Timestamp(9) })),
+        Request::Keys(KeyRequest::BeginHistory(BeginHistory { key: key(), at: Timestamp(9) })),
         Request::Keys(KeyRequest::KeyHistory(KeyHistory {
             key: "k".into(),
             below: Some(Timestamp(7)),

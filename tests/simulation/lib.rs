@@ -17,6 +17,7 @@ pub mod lists;
 pub mod locks;
 pub mod net;
 pub mod processors;
+pub mod promotion;
 pub mod reverts;
 pub mod run;
 pub mod sales;

@@ -603,6 +603,7 @@ fn kind(request: &Request) -> &'static str {
         Request::Internal(InternalRequest::Report(_)) => "report",
         Request::Keys(KeyRequest::RaiseTimestamp(_)) => "raise timestamp",
         Request::Keys(KeyRequest::HoldHistory(_)) => "hold history",
+        Request::Keys(KeyRequest::BeginHistory(_)) => "begin history",
         Request::Keys(KeyRequest::ReadChanges(_)) => "read changes",
         Request::Keys(KeyRequest::KeyHistory(_)) => "key history",
         Request::Keys(KeyRequest::WatchShard(_)) => "follow",

@@ -31,7 +31,7 @@ use super::fault::Plan;
 use super::net::{CLIENTS, Net};
 use super::trace::Trace;
 use super::watch::Watch;
-use super::{bank, copies, seats};
+use super::{bank, copies, promotion, seats};
 
 const NODE: NodeId = NodeId(1);
 /// Least and most time of a run after its first round.
@@ -45,6 +45,7 @@ pub struct Standby {
     tasks: JoinSet<()>,
     found: Arc<Mutex<Found>>,
     has_wrong_clocks: bool,
+    sender: Arc<Sender>,
     _cluster: Cluster,
 }
 
@@ -77,9 +78,15 @@ impl Standby {
         let (channel, addresses) = (cluster.net.channel(CLIENTS), vec![NODE.to_string()]);
         let standby = copies::sender(&Target { channel, addresses, wall, started: source.started }, 0);
         let (mut tasks, found) = (JoinSet::new(), Arc::<Mutex<Found>>::default());
-        tasks.spawn(copy(source.clone(), standby, Arc::clone(&found)));
+        tasks.spawn(copy(source.clone(), Arc::clone(&standby), Arc::clone(&found)));
         tasks.spawn(compare_all(copies::sender(source, 0), Arc::clone(&found)));
-        Standby { tasks, found, has_wrong_clocks: plan.has_wrong_clocks(), _cluster: cluster }
+        Standby {
+            tasks,
+            found,
+            has_wrong_clocks: plan.has_wrong_clocks(),
+            sender: standby,
+            _cluster: cluster,
+        }
     }
 
     /// Checks that the standby has finished a whole round since a moment, and that all states until then were compared.
@@ -91,10 +98,12 @@ impl Standby {
         }
     }
 
-    /// Stops, and returns all violations.
+    /// Stops the copying, promotes the standby, and returns all violations.
     pub async fn stop(mut self) -> Vec<String> {
         self.tasks.shutdown().await;
-        std::mem::take(&mut lock(&self.found).violations)
+        let mut violations = std::mem::take(&mut lock(&self.found).violations);
+        violations.extend(promotion::check(self.sender).await);
+        violations
     }
 }
 

@@ -2194,6 +2194,27 @@ pub struct HoldHistoryResponse {
     #[prost(message, optional, tag = "1")]
     pub shard: ::core::option::Option<ShardDescriptor>,
 }
+/// Lets the history of a shard begin anew.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BeginHistoryRequest {
+    /// A stored key in the shard; up to 2,048 bytes. Default: the first key of all.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The beginning, which is rounded up to a millisecond. The leader waits until its clock has passed it.
+    /// INVALID_ARGUMENT if its clock is more than 10 seconds behind. Default: nothing is changed.
+    #[prost(fixed64, tag = "2")]
+    pub timestamp: u64,
+    /// The expected cluster id, 16 bytes. A node of another cluster rejects the request. Default: not checked.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub cluster_id: ::prost::bytes::Bytes,
+}
+/// The response to BeginHistoryRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BeginHistoryResponse {
+    /// The shard that contains the key.
+    #[prost(message, optional, tag = "1")]
+    pub shard: ::core::option::Option<ShardDescriptor>,
+}
 /// Reads the versions that were made in a span of time.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadChangesRequest {
@@ -2635,6 +2656,33 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("quorate.v1.Cluster", "HoldHistory"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lets the history of the shard with a key begin at a timestamp, before it takes over the keys of another cluster. It
+        /// then refuses watches, reads and request ids from before that timestamp, except for reads of a history that is
+        /// held. Changes no key. Safe to retry. NO_SPACE if the disks of a majority are full.
+        pub async fn begin_history(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BeginHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::BeginHistoryResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Cluster/BeginHistory",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Cluster", "BeginHistory"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns all versions of some keys that were made in a span of time, deletions too, one page after the other. Any
         /// replica of the shard answers that has reached the end of the span: see RaiseTimestamp. INVALID_ARGUMENT if the shard
         /// no longer keeps the history of that time.
@@ -2780,6 +2828,16 @@ pub mod cluster_server {
             request: tonic::Request<super::HoldHistoryRequest>,
         ) -> std::result::Result<
             tonic::Response<super::HoldHistoryResponse>,
+            tonic::Status,
+        >;
+        /// Lets the history of the shard with a key begin at a timestamp, before it takes over the keys of another cluster. It
+        /// then refuses watches, reads and request ids from before that timestamp, except for reads of a history that is
+        /// held. Changes no key. Safe to retry. NO_SPACE if the disks of a majority are full.
+        async fn begin_history(
+            &self,
+            request: tonic::Request<super::BeginHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::BeginHistoryResponse>,
             tonic::Status,
         >;
         /// Returns all versions of some keys that were made in a span of time, deletions too, one page after the other. Any
@@ -3265,6 +3323,51 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = HoldHistorySvc(inner);
+                        let codec = crate::wire::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Cluster/BeginHistory" => {
+                    #[allow(non_camel_case_types)]
+                    struct BeginHistorySvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::BeginHistoryRequest>
+                    for BeginHistorySvc<T> {
+                        type Response = super::BeginHistoryResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::BeginHistoryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::begin_history(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = BeginHistorySvc(inner);
                         let codec = crate::wire::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -5950,7 +6053,7 @@ pub struct TimeoutError {
 /// The time in the request id is ahead of the cluster's clock. Retry with the same id after retry_after_ms.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClockAheadError {}
-/// The request id is older than the results that the shard stores.
+/// The request id is older than the results that the shard stores, or than the cluster, a restore or a promotion.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TooLateToKnowError {
     /// How long results are stored, in milliseconds.

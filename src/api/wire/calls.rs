@@ -24,8 +24,8 @@ use crate::wire::proto::v1::kv_client::KvClient;
 use crate::wire::proto::v1::placement_client::PlacementClient;
 use crate::wire::proto::v1::transport_client::TransportClient;
 use crate::wire::request::{
-    AdminRequest, AdminResponse, InternalRequest, InternalResponse, KeyRequest, KeyResponse, Page,
-    RaftRequest, RaftResponse, Request, Response, Route, RoutingRequest, RoutingResponse,
+    AdminRequest, AdminResponse, BeginHistory, InternalRequest, InternalResponse, KeyRequest, KeyResponse,
+    Page, RaftRequest, RaftResponse, Request, Response, Route, RoutingRequest, RoutingResponse,
 };
 use crate::wire::status::needs_release;
 
@@ -128,7 +128,10 @@ impl Outgoing {
                 let response = response.map_err(|status| needs_release(status, "history", "0.6.0"))?;
                 Ok(KeyResponse::KeyHistory(kv::decode_history_page(response.into_inner())))
             }
-            KeyRequest::RaiseTimestamp(_) | KeyRequest::HoldHistory(_) | KeyRequest::ReadChanges(_)
+            KeyRequest::RaiseTimestamp(_)
+            | KeyRequest::HoldHistory(_)
+            | KeyRequest::BeginHistory(_)
+            | KeyRequest::ReadChanges(_)
                 if !keyspace.is_empty() =>
             {
                 Err(Error::invalid("keyspace", "the request has stored keys").into())
@@ -143,6 +146,13 @@ impl Outgoing {
                 let request = self.wrap(cluster::hold_out(hold, self.cluster));
                 let response = self.cluster().hold_history(request).await?;
                 Ok(KeyResponse::HoldHistory(Box::new(cluster::held_of(response.into_inner())?)))
+            }
+            KeyRequest::BeginHistory(begin) => {
+                let request = self.wrap(cluster::begin_out(begin, self.cluster));
+                let response = self.cluster().begin_history(request).await;
+                let response =
+                    response.map_err(|status| needs_release(status, BeginHistory::CALL, "0.11.0"))?;
+                Ok(KeyResponse::BeginHistory(Box::new(cluster::begun_of(response.into_inner())?)))
             }
             KeyRequest::ReadChanges(wanted) => {
                 let request = self.wrap(cluster::changes_request_out(wanted, self.cluster));

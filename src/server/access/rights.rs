@@ -185,7 +185,9 @@ pub fn check_keys(subject: &Subject, request: &KeyRequest) -> Result<()> {
         KeyRequest::Scan(scan) => check_range(subject, KeyAccess::Read, &scan.range),
         KeyRequest::ReadChanges(wanted) => check_range(subject, KeyAccess::Read, &wanted.range),
         KeyRequest::WatchShard(follow) => check_range(subject, KeyAccess::Read, &follow.keys()),
-        KeyRequest::RaiseTimestamp(_) | KeyRequest::HoldHistory(_) => check_level(subject, Level::Operate),
+        KeyRequest::RaiseTimestamp(_) | KeyRequest::HoldHistory(_) | KeyRequest::BeginHistory(_) => {
+            check_level(subject, Level::Operate)
+        }
         KeyRequest::Write(write) => match &write.kind {
             WriteKind::Keys { operations, .. } | WriteKind::WithRanges { operations, .. } => {
                 write.conditions().try_for_each(|(_, condition)| read(condition.key()))?;

@@ -242,7 +242,8 @@ fn operations(request: &KeyRequest) -> usize {
         | KeyRequest::KeyHistory(_)
         | KeyRequest::WatchShard(_)
         | KeyRequest::RaiseTimestamp(_)
-        | KeyRequest::HoldHistory(_) => 1,
+        | KeyRequest::HoldHistory(_)
+        | KeyRequest::BeginHistory(_) => 1,
     }
 }
 

@@ -33,7 +33,8 @@ fn kind_of_keys(request: &KeyRequest) -> RequestKind {
         KeyRequest::ReadChanges(_)
         | KeyRequest::WatchShard(_)
         | KeyRequest::RaiseTimestamp(_)
-        | KeyRequest::HoldHistory(_) => RequestKind::Control,
+        | KeyRequest::HoldHistory(_)
+        | KeyRequest::BeginHistory(_) => RequestKind::Control,
     }
 }
 

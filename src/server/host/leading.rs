@@ -54,4 +54,11 @@ impl Host {
         self.check_space_of(replica, DiskSpace::Enough)?;
         replica.hold_history(from).await
     }
+
+    /// Lets the history of a shard that this node leads begin at a timestamp.
+    pub async fn begin_history(&self, replica: &Replica, at: Timestamp) -> Result<ShardDescriptor> {
+        replica.group().leading()?;
+        self.check_space_of(replica, DiskSpace::Low)?;
+        replica.begin_history(at).await
+    }
 }

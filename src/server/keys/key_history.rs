@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use quorate_api::error::{Error, Result};
-use quorate_api::wire::request::{Get, KeyRequest, RaiseTimestamp, ReadChanges};
+use quorate_api::wire::request::{Get, KeyRequest, RaiseTimestamp, ReadChanges, ReadableShard};
 use quorate_base::types::keyspace::in_etcd_keyspace;
 use quorate_base::types::read::{HistoryPage, KeyHistory};
 use quorate_base::types::request::{KeyVersion, ReadKind};
@@ -16,7 +16,7 @@ use crate::host::Host;
 use crate::keys::key_requests::ask_keys;
 use crate::request::context::Context;
 
-/// The oldest readable timestamp rises with each write. A page ends this far above it.
+/// At the end of the usual history, the oldest readable timestamp rises with each write. A page ends this far above it.
 const FLOOR_MARGIN_MS: u64 = 10_000;
 /// The pause before a page is read again, after the shard has dropped a part of its history.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -52,7 +52,7 @@ async fn read(host: &Host, wanted: &KeyHistory, context: Context<'_>) -> Result<
 
     let raise = RaiseTimestamp { key: key.clone(), at_least: Timestamp::ZERO, skip_undecided: true };
     let shard = ask_keys(host, KeyRequest::raise_timestamp(raise), context).await?;
-    let floor = Timestamp::from_wall(shard.oldest.wall_ms() + FLOOR_MARGIN_MS).min(shard.last);
+    let floor = floor_of(&shard);
     if let Some(below) = below.filter(|below| *below <= floor) {
         return Ok(HistoryPage::new(Vec::new(), below, None));
     }
@@ -70,6 +70,13 @@ async fn read(host: &Host, wanted: &KeyHistory, context: Context<'_>) -> Result<
         Some(oldest) if oldest <= floor => HistoryPage::new(versions, oldest, None),
         Some(_) | None => HistoryPage::new(versions, floor.plus(1), None),
     })
+}
+
+/// The timestamp down to which a page can be read. A history that has begun recently needs no margin.
+fn floor_of(shard: &ReadableShard) -> Timestamp {
+    let usual_ms = shard.last.wall_ms().saturating_sub(shard.history_ms);
+    let with_margin = Timestamp::from_wall(shard.oldest.wall_ms().min(usual_ms) + FLOOR_MARGIN_MS);
+    with_margin.max(shard.oldest).min(shard.last)
 }
 
 async fn value_at(host: &Host, key: Key, at: Timestamp, context: Context<'_>) -> Result<Option<KeyVersion>> {

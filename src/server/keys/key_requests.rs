@@ -84,7 +84,8 @@ pub(crate) fn serve_authorized<'a>(
         | KeyRequest::ReadChanges(_)
         | KeyRequest::KeyHistory(_)
         | KeyRequest::RaiseTimestamp(_)
-        | KeyRequest::HoldHistory(_) => Repeatable::Read,
+        | KeyRequest::HoldHistory(_)
+        | KeyRequest::BeginHistory(_) => Repeatable::Read,
     };
 
     let budget = if context.is_forwarded {
@@ -364,6 +365,11 @@ async fn answer_here(
             let shard = host.hold_history(replica, hold.from).boxed().await?;
             scan_part::range_with(shard.clone(), &hold.key)?;
             Ok(KeyResponse::HoldHistory(Box::new(shard)))
+        }
+        KeyRequest::BeginHistory(begin) => {
+            let shard = host.begin_history(replica, begin.at).boxed().await?;
+            scan_part::range_with(shard.clone(), &begin.key)?;
+            Ok(KeyResponse::BeginHistory(Box::new(shard)))
         }
     }
 }

@@ -62,7 +62,10 @@ pub(crate) async fn serve(host: &Host, within: KeyspaceRequest, context: Context
             let followed = ask_keys(host, KeyRequest::watch_shard(mapper.follow(&follow)?), context).await;
             followed.map(|followed| KeyResponse::WatchShard(mapper.followed(&follow.range, followed)))
         }
-        KeyRequest::ReadChanges(_) | KeyRequest::RaiseTimestamp(_) | KeyRequest::HoldHistory(_) => {
+        KeyRequest::ReadChanges(_)
+        | KeyRequest::RaiseTimestamp(_)
+        | KeyRequest::HoldHistory(_)
+        | KeyRequest::BeginHistory(_) => {
             return Err(Error::invalid("keyspace", "the request has stored keys"));
         }
     };
@@ -77,7 +80,8 @@ fn check_whole_ranges(keyspace: &Keyspace, request: &KeyRequest, subject: &Subje
         | KeyRequest::BatchGet(_)
         | KeyRequest::KeyHistory(_)
         | KeyRequest::RaiseTimestamp(_)
-        | KeyRequest::HoldHistory(_) => (KeyAccess::Read, false),
+        | KeyRequest::HoldHistory(_)
+        | KeyRequest::BeginHistory(_) => (KeyAccess::Read, false),
         KeyRequest::Scan(_) | KeyRequest::ReadChanges(_) | KeyRequest::WatchShard(_) => {
             (KeyAccess::Read, true)
         }

@@ -39,6 +39,7 @@ pub(crate) async fn watch(
     let next = match wanted.after {
         None => replica.begin_watch(&range).boxed().await?,
         Some(after) => {
+            maybe_record_beginning(host, replica, &range, after, until).boxed().await?;
             check_not_lost(replica, &range, after).boxed().await?;
             match replica.watch(&range, after, || page_bytes(wanted), wait, until).await? {
                 Watched::Next(next)
@@ -77,6 +78,22 @@ async fn renew(
     // The new entry may have removed the history between the two timestamps.
     replica.begin_watch(range).await?;
     Ok(replica.watch(range, old.up_to, || page_bytes(wanted), Duration::ZERO, until).await?.into_next())
+}
+
+/// Only the first entry of a cluster records when its history began. Without one, a position of an earlier cluster would pass.
+async fn maybe_record_beginning(
+    host: &Host,
+    replica: &Replica,
+    range: &KeyRange,
+    after: Timestamp,
+    until: Instant,
+) -> Result<()> {
+    let is_position = after != Timestamp::ZERO && after != Timestamp::MAX;
+    if is_position && replica.reader().last_timestamp() == Timestamp::ZERO {
+        raise(host, &range.start, Timestamp(1), until).await?;
+        replica.begin_watch(range).await?;
+    }
+    Ok(())
 }
 
 /// A watch continues at a timestamp that a shard with these keys has reached. If the shard is not there, a recovery has lost

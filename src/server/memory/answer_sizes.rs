@@ -23,7 +23,10 @@ pub(crate) fn bound(request: &KeyRequest) -> Option<usize> {
         }
         KeyRequest::ReadChanges(_) | KeyRequest::KeyHistory(_) => Some(2 * PAIR_BYTES_MAX),
         KeyRequest::WatchShard(watch) => Some(watch.bytes_max as usize + PAIR_BYTES_MAX),
-        KeyRequest::Write(_) | KeyRequest::RaiseTimestamp(_) | KeyRequest::HoldHistory(_) => None,
+        KeyRequest::Write(_)
+        | KeyRequest::RaiseTimestamp(_)
+        | KeyRequest::HoldHistory(_)
+        | KeyRequest::BeginHistory(_) => None,
     }
 }
 
@@ -39,6 +42,9 @@ pub(crate) fn bytes(answer: &KeyResponse) -> usize {
         KeyResponse::ReadChanges(page) => of_versions(&page.versions),
         KeyResponse::KeyHistory(page) => of_versions(&page.versions),
         KeyResponse::WatchShard(page) => of_versions(&page.versions),
-        KeyResponse::Write(..) | KeyResponse::RaiseTimestamp(_) | KeyResponse::HoldHistory(_) => 0,
+        KeyResponse::Write(..)
+        | KeyResponse::RaiseTimestamp(_)
+        | KeyResponse::HoldHistory(_)
+        | KeyResponse::BeginHistory(_) => 0,
     }
 }

@@ -11,7 +11,7 @@
 //! `machine.rs` then takes the changes and writes them to the engine as one batch.
 //!
 //! The *floors* are the timestamps below which old versions and outcomes may be collected (`mvcc/mod.rs`). The *ceiling*
-//! is the time of the last recovery from a lost majority (`row.rs`).
+//! is the time at which the shard's history began (`row.rs`).
 //!
 //! The result depends only on the row, the keys above the floors and the entry. Versions below the floors
 //! have no influence, because replicas collect them at different times.

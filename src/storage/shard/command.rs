@@ -68,7 +68,7 @@ pub struct Header {
     /// The timestamp of the first write. The leader reserves one timestamp for each write, and one for a
     /// split or merge step. Rises along the log.
     pub timestamp: Timestamp,
-    /// Raises `Row::ceiling`. Part of the format, but leaders always propose `ZERO`, which leaves it unchanged.
+    /// Raises `Row::ceiling`. Most commands have `ZERO`, which leaves it unchanged.
     pub ceiling: Timestamp,
     /// The epoch against which the leader checked the writes, or for which the split or merge was planned.
     pub epoch: Epoch,

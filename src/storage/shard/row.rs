@@ -31,8 +31,8 @@ pub struct Row {
     pub slot_ranges: Vec<SlotRange>,
     /// Versions and outcomes below these timestamps may have been collected.
     pub floors: Floors,
-    /// The time of the last recovery from a lost majority (`takeover.rs`), or `ZERO`. Clients can have seen versions up to it
-    /// that were lost, so all later versions are above it.
+    /// When the shard's history began: with the cluster, or at the last restore, promotion or recovery (`takeover.rs`). Clients
+    /// can have seen versions up to it that the shard lacks, so all later versions are above it. `ZERO`: not known.
     pub ceiling: Timestamp,
     /// The term of the last leader that wrote. A later leader writes above the ceiling.
     pub ceiling_term: u64,
@@ -191,6 +191,16 @@ impl Row {
     /// which repeats are rejected as too late.
     pub fn horizon(&self) -> Timestamp {
         self.floors.outcomes.max(self.floors.history)
+    }
+
+    /// Positions and request ids below this timestamp can belong to another cluster, or to writes that were lost.
+    pub fn beginning(&self) -> Timestamp {
+        self.ceiling.min(self.last_timestamp)
+    }
+
+    /// The same for reads. A reader that held the history before the beginning is one of this cluster, and may finish.
+    pub fn beginning_of_reads(&self) -> Timestamp {
+        self.beginning().min(self.holds.oldest(self.last_timestamp))
     }
 
     /// Raises the floors to the retention limits of a command with this timestamp, but not to an undecided change, and not

@@ -27,6 +27,7 @@ pub mod running;
 pub mod definitions;
 pub mod users;
 pub mod hold;
+pub mod beginning;
 pub mod ranges;
 mod read_ahead;
 pub mod copier;

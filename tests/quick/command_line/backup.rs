@@ -5,7 +5,7 @@ use super::*;
 
 use quorate::etcd::names;
 use quorate::types::keyspace::Keyspace;
-use quorate::types::{Key, NodeId};
+use quorate::types::{ClusterId, Key, NodeId};
 use sha2::{Digest, Sha256};
 
 /// A cluster with three shards, and with one keyspace of each kind.
@@ -54,6 +54,25 @@ async fn an_interrupted_backup_is_never_taken_for_a_complete_one() {
     let verified = run_command(&cluster, &["backup", "verify", path, "-o", "json"]).await;
     let exported = run_command(&cluster, &["export"]).await;
     assert_eq!(verified.json()["sha256"], format!("{:x}", Sha256::digest(exported.out)));
+}
+
+#[tokio::test]
+async fn only_the_restored_keys_of_another_cluster_begin_a_new_history() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().to_str().unwrap();
+    let cluster = filled().await;
+    assert_code(&run_command(&cluster, &["backup", "create", path]).await, 0);
+    let begun = async |target: &Cluster, options: &[&str]| {
+        assert_code(&run_command(target, &[&["restore", path][..], options].concat()).await, 0);
+        target.take_calls().matches("begin").count()
+    };
+    assert_eq!(begun(&cluster, &[]).await, 0);
+
+    let other = Cluster::new();
+    other.state().cluster = ClusterId([9; 16]);
+    assert_eq!(begun(&other, &["--keyspace", "users", "--as", "copy"]).await, 0);
+    assert_eq!(begun(&other, &["--prefix", "k1"]).await, 1);
+    assert!(starts(&other).windows(2).any(|pair| pair == ["k1", "k2"]), "{:?}", starts(&other));
 }
 
 #[tokio::test]

@@ -93,6 +93,7 @@ impl State {
             | KeyRequest::KeyHistory(_)
             | KeyRequest::WatchShard(_)
             | KeyRequest::HoldHistory(_)
+            | KeyRequest::BeginHistory(_)
             | KeyRequest::RaiseTimestamp(_) => {
                 return Err(Error::invalid("keys", "not in this cluster"));
             }

@@ -292,6 +292,7 @@ impl State {
             Request::Admin(AdminRequest::ListAccess) => "access",
             Request::Keys(KeyRequest::RaiseTimestamp(_)) => "raise",
             Request::Keys(KeyRequest::HoldHistory(_)) => "hold",
+            Request::Keys(KeyRequest::BeginHistory(_)) => "begin",
             Request::Keys(KeyRequest::ReadChanges(_)) => "changes",
             Request::Keys(KeyRequest::WatchShard(_)) => "follow",
             Request::Keyspace(_) => "within",
@@ -415,6 +416,10 @@ impl State {
             Request::Keys(KeyRequest::HoldHistory(hold)) => {
                 let shard = self.shards[self.shard_at(Anchor::At(&hold.key))].clone();
                 Ok(Response::Keys(KeyResponse::HoldHistory(Box::new(shard))))
+            }
+            Request::Keys(KeyRequest::BeginHistory(begin)) => {
+                let shard = self.shards[self.shard_at(Anchor::At(&begin.key))].clone();
+                Ok(Response::Keys(KeyResponse::BeginHistory(Box::new(shard))))
             }
             Request::Keys(KeyRequest::RaiseTimestamp(raise)) => {
                 let last = self.timestamp.max(raise.at_least);

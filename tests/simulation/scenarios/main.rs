@@ -4,6 +4,7 @@
 
 use quorate_simulation as simulation;
 
+mod beginning;
 mod borders;
 mod calm;
 mod closure;

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use crate::contention::{SETTLED, leader_of, three_shards};
 use crate::levels::simulated;
-use crate::simulation::cluster::{Cluster, EPOCH_MS, FOREVER};
+use crate::simulation::cluster::{Cluster, FOREVER};
 use crate::simulation::fault::Crash;
 use crate::time_limits::{NODES, PATIENCE, clients, let_lead, wait};
 
@@ -92,7 +92,8 @@ fn only_one_of_two_writes_with_the_same_condition_succeeds() {
 fn the_next_leader_does_not_apply_a_repeated_write() {
     simulated(async |cluster| {
         let kv = with_known_leader(cluster).await;
-        let options = WriteOptions { id: Some(RequestId::new(EPOCH_MS, [1; 10])), ..WriteOptions::default() };
+        let id = RequestId::new(cluster.clock(LEADER).wall_ms(), [1; 10]);
+        let options = WriteOptions { id: Some(id), ..WriteOptions::default() };
         let add = || kv.write(Vec::new(), vec![Operation::Add { key: "b".into(), amount: 1 }], options);
         add().await.unwrap();
         isolate_leader(cluster);

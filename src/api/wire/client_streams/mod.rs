@@ -111,7 +111,8 @@ impl ClientStreams {
             | KeyRequest::ReadChanges(_)
             | KeyRequest::KeyHistory(_)
             | KeyRequest::RaiseTimestamp(_)
-            | KeyRequest::HoldHistory(_) => return None,
+            | KeyRequest::HoldHistory(_)
+            | KeyRequest::BeginHistory(_) => return None,
         };
 
         if stream.has_room() { Some(stream) } else { None }
@@ -204,7 +205,8 @@ fn encode_request(request: &KeyRequest, keyspace: String, call: &Call) -> Option
         | KeyRequest::ReadChanges(_)
         | KeyRequest::KeyHistory(_)
         | KeyRequest::RaiseTimestamp(_)
-        | KeyRequest::HoldHistory(_) => None,
+        | KeyRequest::HoldHistory(_)
+        | KeyRequest::BeginHistory(_) => None,
     }
 }
 

@@ -13,7 +13,7 @@ use crate::wire::convert::{
 };
 use crate::wire::proto::v1;
 use crate::wire::request::{
-    AddReplica, ChangesPage, GroupStatus, HoldHistory, NodeStatus, RaiseTimestamp, ReadChanges,
+    AddReplica, BeginHistory, ChangesPage, GroupStatus, HoldHistory, NodeStatus, RaiseTimestamp, ReadChanges,
     ReadableShard, ReplicaName, SplitShard, StatusQuery, TransferLeader,
 };
 
@@ -97,6 +97,19 @@ pub fn hold_out(hold: HoldHistory, cluster: Option<ClusterId>) -> v1::HoldHistor
 }
 
 pub fn held_of(response: v1::HoldHistoryResponse) -> Result<ShardDescriptor> {
+    shard_of(required("shard", response.shard)?)
+}
+
+pub fn begin_of(request: v1::BeginHistoryRequest) -> Result<ForCluster<BeginHistory>> {
+    let cluster = decode_cluster_id(&request.cluster_id)?;
+    Ok((BeginHistory { key: key_in_shard(request.key)?, at: Timestamp(request.timestamp) }, cluster))
+}
+
+pub fn begin_out(begin: BeginHistory, cluster: Option<ClusterId>) -> v1::BeginHistoryRequest {
+    v1::BeginHistoryRequest { key: begin.key, timestamp: begin.at.0, cluster_id: cluster_bytes(cluster) }
+}
+
+pub fn begun_of(response: v1::BeginHistoryResponse) -> Result<ShardDescriptor> {
     shard_of(required("shard", response.shard)?)
 }
 

@@ -104,6 +104,20 @@ pub struct HoldHistory {
     pub from: Timestamp,
 }
 
+/// Lets the history of the shard with a key begin anew.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BeginHistory {
+    /// A stored key in the shard.
+    pub key: Key,
+    /// Earlier positions and request ids are refused.
+    pub at: Timestamp,
+}
+
+impl BeginHistory {
+    /// The field of the `Invalid` error for a node that lacks this request.
+    pub const CALL: &str = "begin_history";
+}
+
 /// A shard, and the timestamps at which it can be read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadableShard {
@@ -151,6 +165,8 @@ requests! {
     raise_timestamp: RaiseTimestamp(raise: RaiseTimestamp) -> raised: Box<ReadableShard>;
     /// Keeps the history of a shard for some minutes. Has a stored key.
     hold_history: HoldHistory(hold: HoldHistory) -> shard: Box<ShardDescriptor>;
+    /// Lets the history of a shard begin at a timestamp. Has a stored key.
+    begin_history: BeginHistory(begin: BeginHistory) -> shard: Box<ShardDescriptor>;
 }
 
 /// Where the keys of a request are.
@@ -204,7 +220,10 @@ impl KeyRequest {
             KeyRequest::Scan(scan) => Some(scan.read),
             KeyRequest::KeyHistory(_) => Some(ReadKind::Linearizable),
             KeyRequest::ReadChanges(_) | KeyRequest::WatchShard(_) => Some(ReadKind::Follower),
-            KeyRequest::Write(_) | KeyRequest::RaiseTimestamp(_) | KeyRequest::HoldHistory(_) => None,
+            KeyRequest::Write(_)
+            | KeyRequest::RaiseTimestamp(_)
+            | KeyRequest::HoldHistory(_)
+            | KeyRequest::BeginHistory(_) => None,
         }
     }
 
@@ -233,6 +252,7 @@ impl KeyRequest {
             KeyRequest::WatchShard(follow) => Some(Anchor::At((&follow.range.start).max(&follow.part.start))),
             KeyRequest::RaiseTimestamp(raise) => Some(Anchor::At(&raise.key)),
             KeyRequest::HoldHistory(hold) => Some(Anchor::At(&hold.key)),
+            KeyRequest::BeginHistory(begin) => Some(Anchor::At(&begin.key)),
         }
     }
 }
@@ -248,7 +268,8 @@ impl KeyResponse {
             | KeyResponse::KeyHistory(_)
             | KeyResponse::WatchShard(_)
             | KeyResponse::RaiseTimestamp(_)
-            | KeyResponse::HoldHistory(_) => &[],
+            | KeyResponse::HoldHistory(_)
+            | KeyResponse::BeginHistory(_) => &[],
         }
     }
 }

@@ -7,6 +7,7 @@
 //! | `proposer.rs`, `barrier.rs` | assigns timestamps and proposes log entries; shares quorum round trips among reads |
 //! | `reservoir.rs`, `load_counter.rs` | takes a random sample; counts a replica's operations and samples their keys |
 //! | `decided.rs`, `watch.rs`, `watchers.rs` | waits for writes to several shards; waits for the next versions of keys |
+//! | `beginning.rs` | refuses positions from before a shard's history began |
 //! | `catch_up.rs` | reads and sorts the versions that a late watch has missed |
 //! | `reservations.rs`, `key_waits.rs` | orders requests that want the same keys; lets writes wait for their keys |
 //! | `write_delays.rs` | delays the writes of a hot key, so that a transaction which reads it can commit |
@@ -34,6 +35,7 @@ mod watchers;
 mod catch_up;
 mod freshness;
 pub mod replica;
+mod beginning;
 pub mod decided;
 pub mod write_delays;
 pub mod key_waits;

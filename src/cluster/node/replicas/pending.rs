@@ -10,10 +10,10 @@ use tokio::time::Instant;
 use quorate_api::error::{Effect, Error, Result};
 use quorate_base::telemetry::metrics;
 use quorate_base::telemetry::metrics::ProposalOutcome;
-use quorate_base::types::RequestId;
 use quorate_base::types::request::{Write, WriteKind, WriteOutcome};
 use quorate_base::types::shard::Epoch;
-use quorate_base::types::transaction::{Commit, Prepare, Step};
+use quorate_base::types::transaction::{Commit, Prepare, Step, StepOutcome};
+use quorate_base::types::{RequestId, Timestamp};
 use quorate_storage::shard::command::{Answer, Body};
 
 use crate::node::replicas::batcher::{ENTRY_BYTES_MAX, Item, LargeItem, StepItem};
@@ -62,6 +62,8 @@ pub struct PendingChange {
     pub planned: Epoch,
     /// The change.
     pub body: Body,
+    /// Lets the shard's history begin at this timestamp, unless it is `ZERO`.
+    pub ceiling: Timestamp,
     /// Set if the change is a large step.
     pub large: Option<LargeStep>,
     /// Receives the outcome.
@@ -74,8 +76,21 @@ impl PendingChange {
         self.large.is_some_and(|large| self.outcome.is_closed() || large.too_late <= now)
     }
 
+    /// The id of the write that this change would decide.
+    pub(super) fn decided_request(&self) -> Option<RequestId> {
+        let Body::Steps(steps) = &self.body else { return None };
+        let [Step::Commit(commit)] = &steps[..] else { return None };
+        Some(commit.request)
+    }
+
     pub(super) fn refuse(self, error: Error) {
         let _ = self.outcome.send(Err(error));
+    }
+
+    /// Answers a commit that is not proposed.
+    pub(super) fn decline(self, outcome: WriteOutcome) {
+        let _ =
+            self.outcome.send(Ok(Answer::Steps(vec![StepOutcome::Decided { outcome, committed: false }])));
     }
 }
 

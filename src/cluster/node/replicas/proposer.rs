@@ -4,7 +4,9 @@
 //!
 //! - **Timestamps rise along the log.** One task assigns the timestamps and proposes the entries, in the same
 //!   order. A new leader first waits until it has applied all entries of earlier leaders, and then sets its
-//!   clock above the last timestamp and `Row::ceiling`, which a recovery from a lost majority sets.
+//!   clock above the last timestamp and `Row::ceiling`.
+//! - **A request id from before the shard's history began is refused here**, because its write can be part of a restored
+//!   state: see `beginning.rs`. The first entry of a cluster records its beginning.
 //! - **Timestamps stay close to the time of most nodes,** even if the clock of this one is wrong: see
 //!   `cluster_clock.rs`.
 //! - **An entry is proposed only in the term** in which it got its timestamps.
@@ -34,11 +36,11 @@ use quorate_base::hlc;
 use quorate_base::injected::is_injected;
 use quorate_base::telemetry::metrics;
 use quorate_base::telemetry::metrics::Queue;
-use quorate_base::types::Timestamp;
 use quorate_base::types::request::WriteOutcome;
 use quorate_base::types::shard::Epoch;
-use quorate_storage::shard::ShardReader;
+use quorate_base::types::{RequestId, Timestamp};
 use quorate_storage::shard::command::{Answer, Body, Command, Header};
+use quorate_storage::shard::{Row, ShardReader};
 
 use crate::node::replicas::batcher::{Batcher, DISTANT_INTERVAL};
 use crate::node::replicas::cluster_clock::ClusterClock;
@@ -71,7 +73,7 @@ pub struct Proposer {
     leadership: watch::Receiver<Leadership>,
     role: Role,
     batcher: Batcher<PendingWrite, PendingChange>,
-    /// The origin of the batcher's times.
+    /// When the replica was opened, and the origin of the batcher's times.
     started: Instant,
     /// Writes whose request id is ahead of the clock, by the millisecond at which the clock reaches it.
     early: BTreeMap<u64, Vec<PendingWrite>>,
@@ -398,17 +400,24 @@ impl Proposer {
     async fn propose_writes(&mut self, term: u64, mut batch: Vec<PendingWrite>) {
         // The bounds may have changed since the caller checked its keys. The caller must check them again, since this
         // shard would never accept a write with keys in other shards.
-        let epoch = self.reader.row().descriptor.epoch;
+        let row = self.reader.row();
+        let epoch = row.descriptor.epoch;
         let is_outdated =
             |pending: &mut PendingWrite| pending.bounds.is_some_and(|bounds| bounds != epoch.bounds);
         for pending in batch.extract_if(.., is_outdated) {
             pending.answer(Ok(WriteOutcome::StaleEpoch));
         }
+
+        let founding = self.founding(&row);
+        let beginning = row.beginning().max(founding);
+        for pending in batch.extract_if(.., |pending| is_before(pending.write.id, beginning)) {
+            pending.answer(Ok(too_late_to_know(&row)));
+        }
         if batch.is_empty() {
             return;
         }
 
-        let (callers, command) = self.encode(batch, epoch);
+        let (callers, command) = self.encode(batch, epoch, founding);
         metrics::entry_proposed(callers.len());
         metrics::queue_depth(Queue::Writes, self.writes.len());
         metrics::queue_depth(Queue::Proposals, self.in_flight.len() + 1);
@@ -428,8 +437,24 @@ impl Proposer {
         }
     }
 
+    /// The ceiling for the first entries of a cluster, and `ZERO` once one is applied. No client of this cluster has a
+    /// position from before the replica was opened, since the shard has had no timestamp.
+    fn founding(&self, row: &Row) -> Timestamp {
+        if row.last_timestamp != Timestamp::ZERO {
+            return Timestamp::ZERO;
+        }
+
+        let open_ms = self.started.elapsed().as_millis() as u64 + 1;
+        Timestamp::from_wall(self.clock.wall_ms().saturating_sub(open_ms))
+    }
+
     /// Assigns the timestamps of the writes and encodes their entry.
-    fn encode(&mut self, batch: Vec<PendingWrite>, epoch: Epoch) -> (Vec<WriteCaller>, Bytes) {
+    fn encode(
+        &mut self,
+        batch: Vec<PendingWrite>,
+        epoch: Epoch,
+        ceiling: Timestamp,
+    ) -> (Vec<WriteCaller>, Bytes) {
         let now = self.clock.now();
         let newest = batch.iter().map(|pending| pending.write.id.wall_ms()).max().unwrap_or(0);
         // No id is ahead of the clock, see `receive`. So the timestamp is above the time in all ids.
@@ -437,12 +462,7 @@ impl Proposer {
             self.hlc.adopt(Timestamp::from_wall(newest), now);
         }
 
-        let header = Header {
-            timestamp: self.hlc.reserve(batch.len() as u64, now),
-            // Only a recovery raises the ceiling. `ZERO` leaves it unchanged.
-            ceiling: Timestamp::ZERO,
-            epoch,
-        };
+        let header = Header { timestamp: self.hlc.reserve(batch.len() as u64, now), ceiling, epoch };
         debug_assert!(
             header.timestamp > Timestamp::from_wall(newest),
             "a repetition would not find this write"
@@ -495,7 +515,18 @@ impl Proposer {
     }
 
     /// Proposes one entry with all of these steps.
-    async fn propose_step_batch(&mut self, batch: Vec<PendingChange>) {
+    async fn propose_step_batch(&mut self, mut batch: Vec<PendingChange>) {
+        let row = self.reader.row();
+        let is_too_late = |pending: &mut PendingChange| {
+            pending.decided_request().is_some_and(|request| is_before(request, row.beginning()))
+        };
+        for pending in batch.extract_if(.., is_too_late) {
+            pending.decline(too_late_to_know(&row));
+        }
+        if batch.is_empty() {
+            return;
+        }
+
         let mut steps = Vec::new();
         let mut callers = Vec::new();
         for PendingChange { body, outcome, .. } in batch {
@@ -506,30 +537,36 @@ impl Proposer {
         }
 
         // Each step has the epoch for which it is valid.
-        let planned = self.reader.row().descriptor.epoch;
+        let planned = row.descriptor.epoch;
         metrics::entry_proposed(steps.len());
-        let applied = self.propose_command(planned, Body::Steps(steps)).await;
+        let applied = self.propose_command(planned, Body::Steps(steps), Timestamp::ZERO).await;
         self.in_flight.push(applied.map(|answer| finish_steps(callers, answer)).boxed());
     }
 
     /// A change gets its own entry, after all earlier proposals.
     async fn propose_change(&mut self, pending: PendingChange) {
-        let PendingChange { planned, body, outcome, .. } = pending;
-        let applied = self.propose_command(planned, body).await;
+        let PendingChange { planned, body, ceiling, outcome, .. } = pending;
+        let applied = self.propose_command(planned, body, ceiling).await;
         // A caller that has given up reads the shard's state to find the outcome.
         self.in_flight.push(applied.map(|answer| drop(outcome.send(answer))).boxed());
     }
 
     /// Assigns timestamps to `body` and proposes it. The returned future resolves to the outcome.
-    async fn propose_command(&mut self, planned: Epoch, body: Body) -> BoxFuture<'static, Result<Answer>> {
+    async fn propose_command(
+        &mut self,
+        planned: Epoch,
+        body: Body,
+        ceiling: Timestamp,
+    ) -> BoxFuture<'static, Result<Answer>> {
         let Role::Leading { term } = self.role else {
             return ready(Err(self.not_leader())).boxed();
         };
 
-        self.hlc.adopt(body.above(), self.clock.now());
+        let ceiling = ceiling.max(self.founding(&self.reader.row()));
+        self.hlc.adopt(body.above().max(ceiling), self.clock.now());
         let header = Header {
             timestamp: self.hlc.reserve(body.timestamps(), self.clock.now()),
-            ceiling: Timestamp::ZERO,
+            ceiling,
             epoch: planned,
         };
 
@@ -538,6 +575,14 @@ impl Proposer {
             |answer: Bytes| Answer::decode(&answer).map_err(|error| Error::Internal(error.to_string()));
         async move { proposed?.await.and_then(decode) }.boxed()
     }
+}
+
+fn is_before(request: RequestId, beginning: Timestamp) -> bool {
+    Timestamp::from_wall(request.wall_ms()) < beginning && !is_injected("id-before-beginning")
+}
+
+fn too_late_to_know(row: &Row) -> WriteOutcome {
+    WriteOutcome::TooLateToKnow { retry_window_ms: row.retry_window_ms }
 }
 
 fn is_due(due: Option<Instant>) -> bool {

@@ -250,7 +250,7 @@ impl Replica {
                 return Err(Error::ClockAhead { wait: Duration::from_millis(wait_ms) });
             }
             WriteOutcome::TooLateToKnow { retry_window_ms } => {
-                let now_ms = self.reader().last_timestamp().wall_ms();
+                let now_ms = self.answered(Timestamp::ZERO).timestamp.wall_ms();
                 return Err(Error::ClockBehind {
                     by: Duration::from_millis(now_ms.saturating_sub(request.wall_ms())),
                     retry_window: Duration::from_millis(retry_window_ms),
@@ -311,7 +311,7 @@ impl Replica {
             self.load_counter().count_write(key, part.operations.len(), step.bytes());
         }
         let large = until.and_then(|until| LargeStep::of(&step, until));
-        let answer = self.propose(Epoch::default(), Body::Steps(vec![step]), large)?;
+        let answer = self.propose(Epoch::default(), Body::Steps(vec![step]), Timestamp::ZERO, large)?;
         let answer = answer.await.map_err(|_| unknown("the node is stopping"))??;
         let outcome = match answer {
             Answer::Steps(outcomes) => outcomes.into_iter().next(),
@@ -334,23 +334,30 @@ impl Replica {
 
     /// `outcome` finds the outcome in the answer to this kind of command.
     async fn change<T>(&self, planned: Epoch, body: Body, outcome: fn(Answer) -> Option<T>) -> Result<T> {
+        let answer = self.commit(planned, body, Timestamp::ZERO).await?;
+        outcome(answer).ok_or_else(|| Error::Internal("the answer belongs to another command".to_owned()))
+    }
+
+    /// Proposes a command in an entry of its own, and waits for its answer.
+    pub(super) async fn commit(&self, planned: Epoch, body: Body, ceiling: Timestamp) -> Result<Answer> {
         let stopping = |_| Error::unavailable("the node", "it is stopping");
-        let answer = self.propose(planned, body, None)?.await.map_err(stopping)??;
+        let answer = self.propose(planned, body, ceiling, None)?.await.map_err(stopping)??;
         // The other nodes act on the change when they apply it. Send them the commit position now and not
         // with the next heartbeat. If that fails, the change is done all the same.
         let _ = self.group().announce().await;
-        outcome(answer).ok_or_else(|| Error::Internal("the answer belongs to another command".to_owned()))
+        Ok(answer)
     }
 
     fn propose(
         &self,
         planned: Epoch,
         body: Body,
+        ceiling: Timestamp,
         large: Option<LargeStep>,
     ) -> Result<oneshot::Receiver<Result<Answer>>> {
         self.check_serves()?;
         let (reply, answer) = oneshot::channel();
-        let pending = PendingChange { planned, body, large, outcome: reply };
+        let pending = PendingChange { planned, body, ceiling, large, outcome: reply };
         self.inner.changes.try_send(pending).map_err(|_| Error::Overloaded {
             queue: "changes of a shard waiting to be proposed".to_string(),
             retry_after: Duration::from_millis(100),
@@ -361,6 +368,7 @@ impl Replica {
     /// The newest version of a key.
     pub async fn get(&self, get: Get) -> Result<(Option<StoredValue>, Answered)> {
         self.ready(get.read).await?;
+        self.check_begun(get.read.at())?;
         let read = match self.read_key(&get.key, get.read.at()).await {
             Err(ReadError::Undecided) => {
                 let at = Box::pin(self.decided_at(get.read, Scope::Key(&get.key))).await?;
@@ -392,6 +400,7 @@ impl Replica {
     /// The newest versions of several keys at one timestamp.
     pub async fn batch_get(&self, get: BatchGet) -> Result<(Vec<Option<StoredValue>>, Answered)> {
         self.ready(get.read).await?;
+        self.check_begun(get.read.at())?;
         self.read_early(&get.keys).await;
         let bytes_max = REQUEST_BYTES_MAX.min(Allowance::current().0);
         let read_at = async |at| {
@@ -434,6 +443,8 @@ impl Replica {
             }
             None => self.ready(scan.read).await?,
         }
+        self.check_begun(scan.snapshot.as_ref().map(|snapshot| snapshot.as_of))?;
+
         let mut read = self.read_page(&scan).await?;
         if read.value.rest.is_some() && self.needs_fresh_timestamp(&scan) && self.leads() {
             // If this fails, the snapshot is as usable as one that began when its timestamp was new.
@@ -566,7 +577,7 @@ impl Replica {
         Ok(ReadableShard {
             shard: row.descriptor.clone(),
             last: row.last_timestamp,
-            oldest: row.floors.history,
+            oldest: row.floors.history.max(row.beginning_of_reads()),
             history_ms: row.history_retention_ms,
             clock_ms: self.inner.clock.wall_ms(),
         })
@@ -598,6 +609,8 @@ impl Replica {
     /// Cancel-safe.
     pub async fn hold_history(&self, from: Timestamp) -> Result<ShardDescriptor> {
         let before = self.reader().row();
+        // A new hold must not open the time before the beginning.
+        let from = from.max(before.beginning_of_reads());
         self.change(before.descriptor.epoch, Body::HoldHistory(from), |_no_writes| Some(())).await?;
         let row = self.reader().row();
         // A frozen shard ignores the command.

@@ -77,6 +77,9 @@ impl Replica {
         });
         loop {
             let watched = self.next_versions(range, after, page_bytes(), deadline).await?;
+            // After the read, so that no answer leads past a beginning that was applied meanwhile.
+            self.check_watch_begun(after)?;
+
             let now = Instant::now();
             match &watched {
                 Watched::Next(next) if next.versions.is_empty() && now < until => after = next.up_to,

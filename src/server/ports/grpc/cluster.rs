@@ -106,6 +106,14 @@ impl Cluster for ClusterService {
         self.endpoint.serve(request, cluster::hold_of, KeyRequest::hold_history, write).await
     }
 
+    async fn begin_history(
+        &self,
+        request: Request<v1::BeginHistoryRequest>,
+    ) -> Result<Response<v1::BeginHistoryResponse>, Status> {
+        let write = |shard: Box<_>| v1::BeginHistoryResponse { shard: cluster::changed_out(*shard) };
+        self.endpoint.serve(request, cluster::begin_of, KeyRequest::begin_history, write).await
+    }
+
     async fn read_changes(
         &self,
         request: Request<v1::ReadChangesRequest>,

@@ -223,7 +223,7 @@ mod tests {
         check(
             Error::TooLateToKnow { request, retry_window: Duration::from_secs(300) },
             1,
-            "the result of the write is unknown: results are remembered for 300 s only (request id 00000000000170008000000000000000)",
+            "the result of the write is unknown: results are remembered for 300 s only, and not across a restore, a promotion or a recovery (request id 00000000000170008000000000000000)",
         );
     }
 

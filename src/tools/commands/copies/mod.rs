@@ -23,6 +23,7 @@ mod restore_as;
 mod restore_parts;
 mod restore_selection;
 mod restore_users;
+mod new_history;
 pub mod restore;
 pub mod backup_run;
 pub mod backup;

@@ -37,6 +37,7 @@ use crate::commands::common::progress::Progress;
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
 use crate::commands::copies::backup_common::{check_files, problems, warn_of_hash_keyspace, with_ticks};
+use crate::commands::copies::new_history;
 pub use crate::commands::copies::restore_args::RestoreArgs;
 use crate::commands::copies::restore_as::Renaming;
 use crate::commands::copies::restore_parts;
@@ -180,6 +181,7 @@ impl<'a> Restore<'a> {
             Some(users) => users.restore(&admin, context).await?,
             None => UsersReport::default(),
         };
+        new_history::before_restore(args, chain, &self.selection, context).await?;
         self.prepare(&kv, &admin).await?;
         let stored = until_interrupted(self.store_all(age, &kv, &admin)).await;
         let stored = stored.map_err(|failure| failure.unfinished("restore", &next_step))?;

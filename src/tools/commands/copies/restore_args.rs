@@ -19,9 +19,7 @@ Restores keyspaces, placement rules, settings and records. Keys, keyspaces, rule
 the cluster has are not changed, so an interrupted restore is continued by the same command.
 Limits are set after the records.
 
-Let clients in after the end: a repeated restore would bring back keys that they have deleted. The
-cluster must be at least 5 minutes old then, or a write that a client has sent to the lost cluster
-could be repeated.
+Let clients in after the end: a repeated restore would bring back keys that they have deleted.
 
 Keys of etcd clients are restored into a cluster whose etcd API was not used yet. The API answers
 UNAVAILABLE until the end. Clients then read all keys again, since earlier revisions are compacted.

@@ -21,7 +21,7 @@ use crate::commands::common::failure::Failure;
 pub(super) struct Selection {
     pub(super) range: KeyRange,
     /// The keyspaces of `--without-keyspace`.
-    left_out: Vec<Keyspace>,
+    pub(super) left_out: Vec<Keyspace>,
     /// The time of the restored state.
     at: Timestamp,
     /// The keyspaces of etcd clients by name, with their newest revisions in the files that were read.

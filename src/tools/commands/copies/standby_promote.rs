@@ -14,7 +14,7 @@ use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::global::parse_time;
 use crate::commands::copies::standby_common::{SourceArgs, complete, object};
-use crate::commands::copies::standby_users;
+use crate::commands::copies::{new_history, standby_users};
 use crate::standby::closing::{Closer, state_of};
 use crate::standby::promote;
 use crate::standby::target::Target;
@@ -101,7 +101,11 @@ pub(super) async fn promote(
         source.close(&target).await?;
     }
 
-    let (progress, closed) = promote::promote(&mut target).await.map_err(|error| match source {
+    let promoted = async {
+        new_history::before_promotion(&target, context).await?;
+        promote::promote(&mut target).await
+    };
+    let (progress, closed) = promoted.await.map_err(|error| match source {
         Some(_) => {
             Failure::from(error).unfinished("promotion", "the source stays closed; repeat the command")
         }

@@ -243,6 +243,22 @@ class HoldHistoryResponse(_message.Message):
     shard: ShardDescriptor
     def __init__(self, shard: _Optional[_Union[ShardDescriptor, _Mapping]] = ...) -> None: ...
 
+class BeginHistoryRequest(_message.Message):
+    __slots__ = ("key", "timestamp", "cluster_id")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    timestamp: int
+    cluster_id: bytes
+    def __init__(self, key: _Optional[bytes] = ..., timestamp: _Optional[int] = ..., cluster_id: _Optional[bytes] = ...) -> None: ...
+
+class BeginHistoryResponse(_message.Message):
+    __slots__ = ("shard",)
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    shard: ShardDescriptor
+    def __init__(self, shard: _Optional[_Union[ShardDescriptor, _Mapping]] = ...) -> None: ...
+
 class ReadChangesRequest(_message.Message):
     __slots__ = ("range", "after", "up_to", "below", "cluster_id")
     RANGE_FIELD_NUMBER: _ClassVar[int]

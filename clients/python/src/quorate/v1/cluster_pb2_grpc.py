@@ -60,6 +60,11 @@ class ClusterStub(object):
                 request_serializer=quorate_dot_v1_dot_cluster__pb2.HoldHistoryRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_cluster__pb2.HoldHistoryResponse.FromString,
                 )
+        self.BeginHistory = channel.unary_unary(
+                '/quorate.v1.Cluster/BeginHistory',
+                request_serializer=quorate_dot_v1_dot_cluster__pb2.BeginHistoryRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_cluster__pb2.BeginHistoryResponse.FromString,
+                )
         self.ReadChanges = channel.unary_unary(
                 '/quorate.v1.Cluster/ReadChanges',
                 request_serializer=quorate_dot_v1_dot_cluster__pb2.ReadChangesRequest.SerializeToString,
@@ -150,6 +155,15 @@ class ClusterServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def BeginHistory(self, request, context):
+        """Lets the history of the shard with a key begin at a timestamp, before it takes over the keys of another cluster. It
+        then refuses watches, reads and request ids from before that timestamp, except for reads of a history that is
+        held. Changes no key. Safe to retry. NO_SPACE if the disks of a majority are full.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ReadChanges(self, request, context):
         """Returns all versions of some keys that were made in a span of time, deletions too, one page after the other. Any
         replica of the shard answers that has reached the end of the span: see RaiseTimestamp. INVALID_ARGUMENT if the shard
@@ -215,6 +229,11 @@ def add_ClusterServicer_to_server(servicer, server):
                     servicer.HoldHistory,
                     request_deserializer=quorate_dot_v1_dot_cluster__pb2.HoldHistoryRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_cluster__pb2.HoldHistoryResponse.SerializeToString,
+            ),
+            'BeginHistory': grpc.unary_unary_rpc_method_handler(
+                    servicer.BeginHistory,
+                    request_deserializer=quorate_dot_v1_dot_cluster__pb2.BeginHistoryRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_cluster__pb2.BeginHistoryResponse.SerializeToString,
             ),
             'ReadChanges': grpc.unary_unary_rpc_method_handler(
                     servicer.ReadChanges,
@@ -387,6 +406,23 @@ class Cluster(object):
         return grpc.experimental.unary_unary(request, target, '/quorate.v1.Cluster/HoldHistory',
             quorate_dot_v1_dot_cluster__pb2.HoldHistoryRequest.SerializeToString,
             quorate_dot_v1_dot_cluster__pb2.HoldHistoryResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def BeginHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/quorate.v1.Cluster/BeginHistory',
+            quorate_dot_v1_dot_cluster__pb2.BeginHistoryRequest.SerializeToString,
+            quorate_dot_v1_dot_cluster__pb2.BeginHistoryResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
