@@ -233,6 +233,18 @@ impl Error {
         Error::Unavailable { what: what.to_string(), reason: reason.to_string(), retry_after: RETRY_SOON }
     }
 
+    /// This answer of another member, as the caller of a node must see it. If a node of another cluster has the address
+    /// of that member, the member is down, and the caller has made no mistake.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_member(self, member: NodeId) -> Error {
+        if matches!(self, Error::WrongCluster { .. }) {
+            Error::unavailable(member, "a node of another cluster responds at its address")
+        } else {
+            self
+        }
+    }
+
     /// Whether a read or watch cannot begin at its timestamp, usually because the versions of that time were collected.
     /// Begin again with the current keys.
     pub fn is_history_lost(&self) -> bool {

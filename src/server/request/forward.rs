@@ -178,12 +178,8 @@ impl Host {
         let part = if let Request::Keys(request) = &request { Part::of(request) } else { None };
         let cluster = Some(self.identity.cluster);
         let Some(part) = part else {
-            return self
-                .cluster
-                .channel
-                .node(to)
-                .call(Call { request, deadline, forwarded: true, cluster })
-                .await;
+            let call = Call { request, deadline, forwarded: true, cluster };
+            return self.cluster.channel.node(to).call(call).await.map_err(|error| error.of_member(to));
         };
 
         // The call is made within the part, which sets its allowance.
@@ -192,7 +188,7 @@ impl Host {
             let response = KeyRequest::response_in(self.cluster.channel.node(to).call(call).await?);
             response.ok_or_else(|| Error::Internal("the answer belongs to another request".to_owned()))
         };
-        part.read(read).boxed().await.map(Response::Keys)
+        part.read(read).boxed().await.map(Response::Keys).map_err(|error| error.of_member(to))
     }
 
     /// Forwards a request to the leader of a shard. Stops waiting when `replaced` returns: another node leads then, and

@@ -150,7 +150,8 @@ async fn ask_leader(group: &Group, channel: &Arc<dyn Channel>, leader: NodeId) -
     // The leader counts this term as a confirmation, so it must be read after the round's readers arrived.
     let confirmation = Confirmation { replica: group.replica(), term: group.term()? };
     let request = InternalRequest::read_position(group.id(), Some(confirmation));
-    channel.node(leader).ask(Call { request, deadline: ROUND_MAX, forwarded: true, cluster: None }).await
+    let call = Call { request, deadline: ROUND_MAX, forwarded: true, cluster: None };
+    channel.node(leader).ask(call).await.map_err(|error| error.of_member(leader))
 }
 
 #[cfg(test)]

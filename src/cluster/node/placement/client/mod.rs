@@ -185,6 +185,6 @@ impl PlacementClient {
             });
         }
         let call = Call { request, deadline, forwarded: true, cluster: Some(self.shared.me.cluster) };
-        self.shared.channel.node(node).call(call).await
+        self.shared.channel.node(node).call(call).await.map_err(|error| error.of_member(node))
     }
 }
