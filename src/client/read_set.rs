@@ -42,6 +42,11 @@ impl ReadSet {
         self.keys.get(key)?.as_ref().map(|found| &found.value)
     }
 
+    /// `ZERO` for an absent key.
+    pub(crate) fn version(&self, key: &Key) -> Timestamp {
+        version_of(self.keys.get(key).and_then(Option::as_ref))
+    }
+
     /// All keys that were asked for or found, in order.
     pub(crate) fn keys(&self) -> impl Iterator<Item = &Key> {
         self.keys.keys()
@@ -126,14 +131,11 @@ impl ReadSet {
 
     /// A key that differs from what was read. `current` has all keys that a second read has found.
     pub(crate) fn outdated(&self, current: &BTreeMap<Key, Versioned>) -> Option<Conflict> {
-        let has_changed = |key: &&Key| {
-            let first_read = self.keys.get(*key).and_then(Option::as_ref);
-            version_of(first_read) != version_of(current.get(*key))
-        };
+        let has_changed = |key: &&Key| self.version(key) != version_of(current.get(*key));
         self.keys().chain(current.keys()).find(has_changed).map(|key| self.conflict_on(key))
     }
 
-    fn conflict_on(&self, key: &Key) -> Conflict {
+    pub(crate) fn conflict_on(&self, key: &Key) -> Conflict {
         let scanned = self.ranges.iter().find(|range| range.contains(key));
         Conflict::Key { key: key.clone(), scanned_from: scanned.map(|range| range.start.clone()) }
     }

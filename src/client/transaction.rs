@@ -256,8 +256,6 @@ impl Transaction {
 
     /// Like [`Transaction::add_within`], for a counter that ends after a fixed time: see [`Kv::add_with_ttl`].
     /// `Bounds::default()` accepts any sum. Of several additions to one key, the first one decides about its time to live.
-    ///
-    /// Limit such a counter with the bounds. A read can still return the number of a counter that has just ended.
     pub fn add_with_ttl(
         &self,
         key: impl AsRef<[u8]>,
@@ -406,6 +404,8 @@ impl Run {
         let number_keys: Vec<Key> = additions.map(|change| change.key().clone()).collect();
         let mut requirements = self.read.requirements();
         let read_count = requirements.len();
+        let counters = self.counter_conditions();
+        requirements.extend(counters.iter().cloned().map(Requirement::Key));
         requirements.extend(self.bound_conditions().map(Requirement::Key));
 
         let options = WriteOptions { id: None, deadline: Some(time_for_write(until)) };
@@ -418,10 +418,37 @@ impl Run {
             Outcome::ConditionFailed { condition, .. } => condition as usize,
         };
 
-        match self.read.conflict_at(failed) {
-            Some(conflict) => Ok(RunOutcome::Conflict(conflict)),
-            None => self.after_failed_bound(failed - read_count, kv, until).await,
+        if let Some(conflict) = self.read.conflict_at(failed) {
+            return Ok(RunOutcome::Conflict(conflict));
         }
+        match counters.get(failed - read_count) {
+            Some(ended) => Ok(RunOutcome::Conflict(self.delete_ended(ended.key(), kv, until).await)),
+            None => self.after_failed_bound(failed - read_count - counters.len(), kv, until).await,
+        }
+    }
+
+    /// These fail if the time of a counter that was read has ended. It keeps its version until its deletion, but the addition
+    /// would begin at 0, and a bound sees that 0.
+    fn counter_conditions(&self) -> Vec<KeyCondition> {
+        let counters =
+            self.changes.iter().filter(|(_, change)| matches!(change, Mutation::AddWithTtl { .. }));
+        let condition_on = |key: &Key| match number::parse(self.read.value(key)?)? {
+            0 => None,
+            bound @ 1.. => Some(KeyCondition::AtLeast { key: key.clone(), bound }),
+            bound => Some(KeyCondition::AtMost { key: key.clone(), bound }),
+        };
+        counters.filter_map(|(key, _)| condition_on(key)).collect()
+    }
+
+    /// Deletes a counter whose time has ended, or the next run would read it again. After a failure, that run has the same
+    /// conflict.
+    async fn delete_ended(&self, key: &Key, kv: &Kv, until: Instant) -> Conflict {
+        let unchanged =
+            Requirement::Key(KeyCondition::Version { key: key.clone(), version: self.read.version(key) });
+        let options = WriteOptions { id: None, deadline: Some(time_for_write(until)) };
+        let _ =
+            Box::pin(kv.mutate(vec![unchanged], vec![Mutation::Delete { key: key.clone() }], options)).await;
+        self.read.conflict_on(key)
     }
 
     /// The changes in the order of the write. Writes share a key without waiting only in the shard of their first operation, so
