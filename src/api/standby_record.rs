@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 
 use quorate_base::types::keyspace::{KeyspaceName, in_etcd_keyspace};
 use quorate_base::types::request::{KeyCondition, WriteKind};
-use quorate_base::types::standby::{CLOSURE_SETTING, is_internal_key};
+use quorate_base::types::standby::{CLOSURE_SETTING, PROMOTION_SETTING, SOURCE_SETTING, is_internal_key};
 
 use crate::error::{Error, Result};
 use crate::etcd::names;
 pub use quorate_base::types::standby::{OWNER_KEY, PROGRESS_KEY};
-use quorate_base::types::{Key, Timestamp, Value};
+use quorate_base::types::{ClusterId, Key, Timestamp, Value};
 
 /// How far a standby is.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -32,6 +32,9 @@ pub struct Progress {
     /// The keyspaces of etcd clients, with the newest revision that the source had.
     pub etcd: BTreeMap<KeyspaceName, i64>,
     pub is_promoted: bool,
+    /// Whether the promotion was for practice. The source then keeps its clients.
+    #[serde(default)]
+    pub is_drill: bool,
     /// Whether the run maintains the following fields. A run of an earlier release removes them.
     #[serde(default)]
     pub is_detailed: bool,
@@ -93,6 +96,18 @@ impl Closure {
             Error::invalid("standby", format!("the setting {CLOSURE_SETTING} is damaged: {error}"))
         })
     }
+}
+
+/// The cluster whose standby this one is or was, by the settings of placement. `None` after a drill.
+pub fn source_of(settings: &BTreeMap<String, String>) -> Option<ClusterId> {
+    let promotion =
+        settings.get(PROMOTION_SETTING).and_then(|stored| Progress::decode(stored.as_bytes()).ok());
+    if promotion.is_some_and(|promotion| promotion.is_drill) {
+        return None;
+    }
+
+    let id = u128::from_str_radix(settings.get(SOURCE_SETTING)?, 16).ok()?;
+    Some(ClusterId(id.to_be_bytes()))
 }
 
 /// The keyspace of etcd clients to which a stored key belongs, and the key without its prefix.

@@ -57,7 +57,7 @@ impl Options {
         self
     }
 
-    /// The expected cluster. Nodes of another one refuse all requests.
+    /// The required cluster. The client then follows no other one, as after a restore.
     pub fn cluster(mut self, cluster: ClusterId) -> Options {
         self.sender.cluster = Some(cluster);
         self

@@ -28,7 +28,7 @@ use quorate_base::types::request::{
     Write, WriteAnswer, WriteKind,
 };
 use quorate_base::types::shard::Epoch;
-use quorate_base::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
+use quorate_base::types::{ClusterId, Key, KeyRange, RequestId, Timestamp, Ttl, Value};
 
 use crate::lines::Lines;
 use crate::retry;
@@ -636,6 +636,21 @@ impl Kv {
     /// ```
     pub fn watch(&self, options: WatchOptions) -> BoxStream<'static, Result<WatchBatch>> {
         watch::start(Arc::new(self.clone()), options)
+    }
+
+    /// Like [`Kv::watch`], for a program that saves its position. Timestamps belong to one cluster, so save `cluster` with
+    /// them; the first time, it comes from [`Kv::cluster`]. If the client uses another cluster, the history is lost.
+    pub fn watch_in(
+        &self,
+        cluster: ClusterId,
+        options: WatchOptions,
+    ) -> BoxStream<'static, Result<WatchBatch>> {
+        Kv { sender: Arc::new(self.sender.only_in(cluster)), ..self.clone() }.watch(options)
+    }
+
+    /// The id of the cluster that the client uses. Cancel-safe.
+    pub async fn cluster(&self) -> Result<ClusterId> {
+        self.sender.learn_cluster(None).await
     }
 
     async fn send_write(

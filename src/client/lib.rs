@@ -35,7 +35,7 @@
 //! repeated under a new id if an earlier attempt may still be applied.
 //!
 //! The types in the signatures of [`Kv`], [`Admin`] and [`Sender::new`], and the types of their fields, get no new case and no
-//! new field unless they are `#[non_exhaustive]`. The enums of requests and responses behind [`Channel`](quorate_api::wire::request::Channel) are internal: any
+//! new field unless they are `#[non_exhaustive]`, or the notes on upgrading name it. The enums of requests and responses behind [`Channel`](quorate_api::wire::request::Channel) are internal: any
 //! release can change them.
 
 #![warn(missing_docs)]
@@ -47,6 +47,7 @@ mod patience;
 mod permits;
 mod probes;
 mod search;
+mod succession;
 pub mod shards;
 pub mod routes;
 pub mod batch_read;

@@ -2,12 +2,8 @@
 //!
 //! Every node accepts requests for every key; sending them to the leader saves a hop. Routes are hints that
 //! can be outdated, and responses correct them.
-//!
-//! Nodes report addresses of their own network. Behind a tunnel or a forwarded port, such an address may lead
-//! to another cluster. Requests to a reported address therefore contain the expected cluster, and nodes of
-//! another cluster reject them.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use quorate_api::wire::request::{NodeStatus, ShardRoute};
 use quorate_base::types::key::Anchor;
@@ -16,6 +12,7 @@ use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{ClusterId, GroupId, KeyRange, NodeId};
 
 use crate::shards::Shards;
+use crate::succession::KnownCluster;
 
 const AVOID_MS_FIRST: u64 = 1_000;
 /// A node may report an address that the client can never reach. It is tried once a minute.
@@ -35,12 +32,11 @@ pub struct Routes {
     /// When the given addresses are checked next; `None` while the first one is the entry node.
     return_check_ms: Option<u64>,
     /// The cluster to which the following fields belong.
-    cluster: Option<ClusterId>,
+    own: Option<KnownCluster>,
     learned: BTreeMap<NodeId, String>,
     shards: Shards,
     leaders: HashMap<GroupId, KnownLeader>,
     avoided: HashMap<String, Avoided>,
-    silent_since_ms: Option<u64>,
 }
 
 /// The leader of a group in the newest known term.
@@ -67,12 +63,11 @@ impl Routes {
             first: current,
             current,
             return_check_ms: None,
-            cluster: None,
+            own: None,
             learned: BTreeMap::new(),
             shards: Shards::default(),
             leaders: HashMap::new(),
             avoided: HashMap::new(),
-            silent_since_ms: None,
         }
     }
 
@@ -118,11 +113,6 @@ impl Routes {
         self.preferred().map(|index| self.endpoints[index].clone()).collect()
     }
 
-    /// Whether this is the first given address, and the entry node is none of them.
-    pub(super) fn may_change_cluster_at(&self, endpoint: &str) -> bool {
-        self.current >= self.endpoints.len() && self.endpoints[self.first] == endpoint
-    }
-
     /// Makes a given address the entry node again, if it is preferred to that.
     pub(super) fn return_to(&mut self, endpoint: &str) {
         let index = self.preferred().find(|index| self.endpoints[*index] == endpoint);
@@ -136,16 +126,59 @@ impl Routes {
 
     /// Takes over the members that another client has learned, and its entry node if both were given the same addresses.
     pub(super) fn adopt_members(&mut self, other: &Routes) {
-        self.cluster = other.cluster;
+        self.own = other.own;
         self.learned.clone_from(&other.learned);
         if self.endpoints == other.endpoints {
             self.current = other.current;
         }
     }
 
-    /// The cluster of the last status.
+    /// The cluster of the first status, or the one that the client has followed since.
+    pub(super) fn own(&self) -> Option<KnownCluster> {
+        self.own
+    }
+
     pub(super) fn cluster(&self) -> Option<ClusterId> {
-        self.cluster
+        self.own.map(|own| own.id)
+    }
+
+    /// Moves to the cluster at a given address, unless the client has left the cluster `from` meanwhile.
+    pub(super) fn follow(
+        &mut self,
+        address: &str,
+        from: Option<ClusterId>,
+        to: ClusterId,
+        status: Option<&NodeStatus>,
+    ) {
+        if self.cluster() != from {
+            return;
+        }
+
+        *self = Routes {
+            own: Some(KnownCluster::with_id(to)),
+            ..Routes::new(self.endpoints.clone(), self.first)
+        };
+        self.enter_at(address);
+        if let Some(status) = status {
+            self.observe(status);
+        }
+    }
+
+    pub(super) fn is_given(&self, address: &str) -> bool {
+        self.endpoints.iter().any(|given| given == address)
+    }
+
+    /// The other given addresses, each one once.
+    pub(super) fn endpoints_except(&self, address: &str) -> Vec<String> {
+        let others: BTreeSet<&String> = self.endpoints.iter().filter(|given| *given != address).collect();
+        others.into_iter().cloned().collect()
+    }
+
+    /// The given addresses that are not known to lead to the own cluster.
+    pub(super) fn strangers(&self) -> Vec<String> {
+        let mut strangers = self.endpoints_except(&self.entry());
+        strangers.retain(|given| self.learned.values().all(|advertised| advertised != given));
+        strangers
     }
 
     /// Number of known addresses.
@@ -162,8 +195,7 @@ impl Routes {
 
     /// The cluster that is expected at an address; `None` for addresses given by the caller.
     pub fn cluster_at(&self, address: &str) -> Option<ClusterId> {
-        let is_given = self.endpoints.iter().any(|given| given == address);
-        self.cluster.filter(|_| !is_given)
+        self.cluster().filter(|_| !self.is_given(address))
     }
 
     /// The client address of a node, if known.
@@ -202,15 +234,15 @@ impl Routes {
         self.avoided.get(address).is_some_and(|avoided| now_ms < avoided.until_ms)
     }
 
-    /// Learns members, shards and leaders from the status of a node.
+    /// Learns members, shards and leaders from the status of a node. Ignores that of another cluster.
     pub fn observe(&mut self, status: &NodeStatus) {
-        // The given addresses lead to another cluster now.
-        let known = self.cluster.replace(status.cluster);
-        if known.is_some_and(|known| known != status.cluster) {
-            self.learned.clear();
-            self.shards = Shards::default();
-            self.leaders.clear();
+        let own = self.own.get_or_insert(KnownCluster::of(status));
+        if own.id != status.cluster {
+            return;
         }
+        // A node that has just started does not know the source yet.
+        own.lineage.source = status.lineage.source.or(own.lineage.source);
+        own.lineage.is_standby = status.lineage.is_standby;
 
         // Ids rise, so a member with a higher one may only be unknown to this node. Others have been removed.
         let highest = status.members.iter().map(|member| member.id).max();
@@ -310,14 +342,8 @@ impl Routes {
         );
     }
 
-    /// How long nodes have been silent without an answer of any other.
-    pub(super) fn silence_ms(&self, now_ms: u64) -> u64 {
-        self.silent_since_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms))
-    }
-
-    /// Also forgets the leaders at that node. Each request to it would cost a timeout, and its groups elect other leaders.
-    pub(super) fn record_silence(&mut self, address: &str, now_ms: u64) {
-        self.silent_since_ms.get_or_insert(now_ms);
+    /// Forgets the leaders at a silent node. Each request to it would cost a timeout, and its groups elect other leaders.
+    pub(super) fn record_silence(&mut self, address: &str) {
         for known in self.leaders.values_mut() {
             known.leader.take_if(|leader| self.learned.get(leader).is_some_and(|known| known == address));
         }
@@ -325,7 +351,6 @@ impl Routes {
 
     /// Records that `address` has responded.
     pub fn reached(&mut self, address: &str) {
-        self.silent_since_ms = None;
         if !self.avoided.is_empty() {
             self.avoided.remove(address);
         }
@@ -363,6 +388,7 @@ mod tests {
             ready: true,
             free_bytes: 1,
             disk_full_in_s: None,
+            lineage: Default::default(),
             groups: vec![GroupStatus {
                 group: SHARD,
                 replica: ReplicaId(11),

@@ -368,6 +368,7 @@ fn status(shards: &[ShardDescriptor]) -> NodeStatus {
         ready: true,
         free_bytes: 1,
         disk_full_in_s: None,
+        lineage: Default::default(),
         groups: groups.collect(),
         members: vec![member.clone()],
         member,

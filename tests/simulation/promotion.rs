@@ -28,7 +28,7 @@ async fn promote_and_use(mut target: Target) -> Result<Option<String>> {
     let clock_ms = target.admin.reach_timestamp(Key::new(), Timestamp::ZERO, None).await?.clock_ms;
     let earlier = Timestamp::from_wall(complete.wall_ms().min(clock_ms) - 1);
     let _ = beginning::begin(&target.kv, &target.admin, &[KeyRange::ALL], complete).await?;
-    promote(&mut target).await?;
+    promote(&mut target, false).await?;
 
     let put = |id| target.kv.put("promoted".into(), "1".into(), WriteOptions { id, deadline: None });
     let repeated = put(Some(RequestId::new(earlier.wall_ms(), [1; 10]))).await;

@@ -2055,6 +2055,13 @@ pub struct StatusResponse {
     /// Seconds until the disk is full, estimated from the last week. Not set: its free space does not fall.
     #[prost(uint64, optional, tag = "9")]
     pub disk_full_in_s: ::core::option::Option<u64>,
+    /// Whether the cluster is a standby that has not been promoted.
+    #[prost(bool, tag = "10")]
+    pub is_standby: bool,
+    /// The id of the cluster whose standby this one is, or was until its promotion; 16 bytes. Clients of that cluster follow
+    /// a promoted standby. Empty for other clusters, after a drill, and until a node that starts has reached placement.
+    #[prost(bytes = "bytes", tag = "11")]
+    pub source_cluster_id: ::prost::bytes::Bytes,
 }
 /// Transfers the leadership of a group.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7158,6 +7165,9 @@ pub struct ReportResponse {
     /// Whether the cluster is a standby that has not been promoted.
     #[prost(bool, tag = "16")]
     pub is_standby: bool,
+    /// The id of the cluster whose standby this one is or was, 16 bytes; otherwise empty.
+    #[prost(bytes = "bytes", tag = "21")]
+    pub source_cluster_id: ::prost::bytes::Bytes,
     /// The ids of the nodes that may have read replicas only.
     #[prost(uint64, repeated, tag = "17")]
     pub read_only_nodes: ::prost::alloc::vec::Vec<u64>,

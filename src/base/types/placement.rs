@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::types::access::StoredAccess;
-use crate::types::id::{NodeId, ShardId};
+use crate::types::id::{ClusterId, NodeId, ShardId};
 use crate::types::key::Key;
 use crate::types::keyspace::{Definition, Keyspace, KeyspaceName};
 use crate::types::limits::Limits;
@@ -118,6 +118,8 @@ pub struct ReportReply {
     /// The lowest feature level of all nodes; 0 if a node has not reported yet.
     pub feature_level: u32,
     pub limits: Limits,
+    /// The cluster whose standby this one is or was.
+    pub source: Option<ClusterId>,
     /// Whether the cluster is a standby that has not been promoted.
     pub is_standby: bool,
     /// Set while the cluster is closed, see [`CLOSURE_SETTING`](crate::types::standby::CLOSURE_SETTING).

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{Call, KeyRequest, KeyspaceRequest, Request, Response};
 use quorate_base::env::tasks::spawn;
+use quorate_base::types::ClusterId;
 
 use super::Sender;
 use crate::patience::Patience;
@@ -20,6 +21,8 @@ const ATTEMPT_GRACE: Duration = Duration::from_millis(100);
 /// An attempt that has ended.
 pub(super) struct AttemptOutcome {
     pub(super) address: String,
+    /// The cluster that the request has named.
+    pub(super) cluster: Option<ClusterId>,
     pub(super) answer: Result<Response>,
     /// The time until it failed, without the wait for a permit. Not measured for a success.
     pub(super) took: Duration,
@@ -31,17 +34,18 @@ impl Sender {
         &self,
         address: String,
         request: &Request,
+        cluster: Option<ClusterId>,
         limit: Duration,
         end: Instant,
     ) -> Result<AttemptOutcome> {
         let Some(_permit) = self.permits_of(request).try_take(request) else {
             // Wait in a task: a caller that stops polling this future must not keep a queued permit.
-            let queued = self.enqueue(address, request.clone(), limit, end);
+            let queued = self.enqueue(address, request.clone(), cluster, limit, end);
             return queued
                 .await
                 .map_err(|_| Error::Internal("the task of the request has ended".to_owned()))?;
         };
-        Ok(self.timed_attempt(address, request, limit, end).await)
+        Ok(self.timed_attempt(address, request, cluster, limit, end).await)
     }
 
     /// Starts a task that waits for a permit and makes the attempt. It ends when the receiver is dropped.
@@ -49,6 +53,7 @@ impl Sender {
         &self,
         address: String,
         request: Request,
+        cluster: Option<ClusterId>,
         limit: Duration,
         end: Instant,
     ) -> oneshot::Receiver<Result<AttemptOutcome>> {
@@ -58,7 +63,7 @@ impl Sender {
             let outcome = tokio::select! {
                 biased;
                 () = done.closed() => return,
-                outcome = sender.attempt_after_wait(address, &request, limit, end) => outcome,
+                outcome = sender.attempt_after_wait(address, &request, cluster, limit, end) => outcome,
             };
             drop(done.send(outcome));
         });
@@ -69,6 +74,7 @@ impl Sender {
         &self,
         address: String,
         request: &Request,
+        cluster: Option<ClusterId>,
         limit: Duration,
         end: Instant,
     ) -> Result<AttemptOutcome> {
@@ -79,7 +85,7 @@ impl Sender {
         let has_failed = self.with_routes(|routes| routes.is_avoided(&address, now_ms));
         let address = if has_failed { self.first_address(request) } else { address };
 
-        Ok(self.timed_attempt(address, request, limit, end).await)
+        Ok(self.timed_attempt(address, request, cluster, limit, end).await)
     }
 
     fn permits_of(&self, request: &Request) -> &Permits {
@@ -96,48 +102,54 @@ impl Sender {
         &self,
         address: String,
         request: &Request,
+        cluster: Option<ClusterId>,
         limit: Duration,
         end: Instant,
     ) -> AttemptOutcome {
         let began = Instant::now();
-        let answer = self.call(&address, request, limit, end.saturating_duration_since(began)).await;
+        let answer = self.call(&address, request, cluster, limit, end.saturating_duration_since(began)).await;
         let took = if answer.is_ok() { Duration::ZERO } else { began.elapsed() };
-        AttemptOutcome { address, answer, took }
+        AttemptOutcome { address, cluster, answer, took }
     }
 
-    /// Makes the only attempt of a request, which needs no permit.
+    /// Makes the only attempt of a request, which needs no permit. At a given address, the caller wants to see any cluster.
     pub(super) async fn attempt(&self, address: &str, request: &Request, left: Duration) -> Result<Response> {
         let limit = Patience::new(self.options.attempt, request).limit();
-        self.call(address, request, limit, left).await
+        let reported_by = self.with_routes(|routes| routes.cluster_at(address));
+        match self.call(address, request, self.options.cluster.or(reported_by), limit, left).await {
+            Err(Error::WrongCluster { .. }) if reported_by.is_some() => Err(other_cluster_at(address)),
+            answer => answer,
+        }
     }
 
     pub(super) async fn call(
         &self,
         address: &str,
         request: &Request,
+        cluster: Option<ClusterId>,
         limit: Duration,
         left: Duration,
     ) -> Result<Response> {
         let deadline = left.min(limit);
-        let learned_from = self.with_routes(|routes| routes.cluster_at(address));
-        let call = Call {
-            request: request.clone(),
-            deadline,
-            forwarded: false,
-            cluster: self.options.cluster.or(learned_from),
-        };
+        let call = Call { request: request.clone(), deadline, forwarded: false, cluster };
 
         let answer = self.channel.address(address).call(call);
         match tokio::time::timeout(left.min(deadline + ATTEMPT_GRACE), answer).await {
-            Ok(Err(error)) if learned_from.is_some() => Err(error_at_learned(address, request, error)),
+            Ok(Err(error)) if self.with_routes(|routes| routes.cluster_at(address).is_some()) => {
+                Err(error_at_learned(address, request, error))
+            }
             Ok(answer) => answer,
             Err(_) => Err(no_answer(address, request, deadline)),
         }
     }
 }
 
-/// Another program or a node of another cluster may respond at an address that was reported by a node. Then
-/// continue with the addresses given by the caller.
+pub(super) fn other_cluster_at(address: &str) -> Error {
+    Error::unavailable(address, "a node of another cluster responds there")
+}
+
+/// Another program may respond at an address that was reported by a node. Then continue with the addresses given by
+/// the caller.
 fn error_at_learned(address: &str, request: &Request, error: Error) -> Error {
     let is_read = match request {
         Request::Keys(request) | Request::Keyspace(KeyspaceRequest { request, .. }) => {
@@ -146,7 +158,6 @@ fn error_at_learned(address: &str, request: &Request, error: Error) -> Error {
         _ => false,
     };
     match error {
-        Error::WrongCluster { .. } => Error::unavailable(address, "a node of another cluster responds there"),
         Error::Internal(reason) if is_read => Error::unavailable(address, reason),
         error => error,
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use quorate_api::wire::request::{AdminRequest, NodeStatus, StatusQuery};
 use quorate_base::env::sync::Locked;
@@ -47,13 +47,14 @@ impl Sender {
 
     async fn learn_members_repeatedly(self) {
         let mut interval = INTERVAL_MIN;
-        loop {
+        for turn in 0.. {
             sleep(interval).await;
             // Also without requests, since the given addresses may lead to another cluster by now.
             let preferred = self.with_routes(|routes| routes.preferred_endpoints());
             join_all(preferred.into_iter().map(|endpoint| self.clone().return_if_ready(endpoint))).await;
 
             let replicas = self.learn_members().await.map_or(0, |status| status.groups.len());
+            self.look_for_promoted_standby(turn).await;
             interval = (INTERVAL_PER_REPLICA * replicas as u32).clamp(INTERVAL_MIN, INTERVAL_MAX);
         }
     }
@@ -61,8 +62,14 @@ impl Sender {
     /// Asks the entry node, or else a ready node of its cluster. Others may be cut off.
     async fn learn_members(&self) -> Option<NodeStatus> {
         let entry = self.with_routes(|routes| routes.entry());
-        match self.ask(&entry, AdminRequest::status(StatusQuery::default()), self.options.attempt).await {
-            Ok(status) if status.ready => Some(*status),
+        let answer =
+            self.ask(&entry, AdminRequest::status(StatusQuery::default()), self.options.attempt).await;
+
+        let end = Instant::now() + self.options.attempt;
+        match answer {
+            Ok(status) if status.ready && self.maybe_follow(&entry, status.cluster, end).await => {
+                Some(*status)
+            }
             Ok(_) | Err(_) => self.search(&entry).await?.status,
         }
     }

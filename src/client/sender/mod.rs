@@ -1,9 +1,10 @@
 //! Sends a request to one node after another, with the same id, until there is a final result or the deadline
 //! has passed. This file has the loop. `retries.rs` keeps its state, and [`retry`] decides whether and when it continues.
-//! `routing.rs` selects the node, and `attempt.rs` calls it. `search_driver.rs` replaces a silent node. `members.rs` and
-//! `one_cluster.rs` handle a cluster that changes or is replaced.
+//! `routing.rs` selects the node, and `attempt.rs` calls it. `search_driver.rs` replaces a silent node. `members.rs`,
+//! `following.rs` and `one_cluster.rs` handle a cluster that changes or is replaced.
 
 mod attempt;
+mod following;
 mod members;
 mod one_cluster;
 mod retries;
@@ -41,7 +42,7 @@ pub struct Options {
     /// Time limit of the first attempt of a small request. A node that is stopped or partitioned delays a request by this
     /// time. A large write gets more, and each timeout doubles it.
     pub attempt: Duration,
-    /// The expected cluster. Nodes of other clusters reject the requests.
+    /// The required cluster. The client then follows no other one.
     pub cluster: Option<ClusterId>,
     /// Index of the address to use first, modulo their number.
     pub first: usize,
@@ -166,7 +167,7 @@ impl Sender {
     ) -> Result<A> {
         let (request, answer_of) = request.into_parts();
         answer_of(match &self.only_cluster {
-            None => self.send_until_final(request, deadline, None).await?,
+            None => self.send_until_final(request, deadline, None, None).await?,
             Some(only) => Box::pin(self.send_to_only_cluster(only, request, deadline)).await?,
         })
     }
@@ -180,15 +181,17 @@ impl Sender {
         deadline: Option<Duration>,
     ) -> Result<A> {
         let (request, answer_of) = request.into_parts();
-        answer_of(self.send_until_final(request, deadline, Some(id)).await?)
+        answer_of(self.send_until_final(request, deadline, Some(id), None).await?)
     }
 
-    /// The retry loop. With `new_id`, the id of the write may be replaced, as [`Sender::send_new`] describes.
+    /// The retry loop. With `new_id`, the id of the write may be replaced, as [`Sender::send_new`] describes. With
+    /// `bound_cluster`, the request fails if the client follows another one.
     async fn send_until_final(
         &self,
         mut request: Request,
         deadline: Option<Duration>,
         mut new_id: Option<&mut RequestId>,
+        bound_cluster: Option<ClusterId>,
     ) -> Result<Response> {
         let deadline = deadline.unwrap_or(self.options.deadline);
         let began = Instant::now();
@@ -198,8 +201,9 @@ impl Sender {
         let (mut address, mut probe) = self.begin(&request, began + deadline).await?;
 
         let mut retries = Retries::new(&request, deadline, self.options.attempt);
+        retries.bound_cluster = bound_cluster;
         loop {
-            let failed = match self.attempt_next(address, &request, &retries, began).await? {
+            let failed = match self.attempt_next(address, &request, &mut retries, began).await? {
                 Ok(response) => {
                     if let Some(probe) = probe {
                         probe.succeed();
@@ -253,12 +257,12 @@ impl Sender {
         &self,
         address: String,
         request: &Request,
-        retries: &Retries,
+        retries: &mut Retries,
         began: Instant,
     ) -> Result<Result<Response, FailedAttempt>> {
         let end = began + retries.end();
-        let outcome = self.attempt_with_permit(address, request, retries.attempt_limit(), end).await;
-        let AttemptOutcome { address, answer, took } =
+        let outcome = self.attempt_in_cluster(address, request, retries, end).await;
+        let AttemptOutcome { address, cluster, answer, took } =
             outcome.map_err(|error| retries.error_before_attempt(error, request.write_id()))?;
 
         let error = match answer {
@@ -269,6 +273,9 @@ impl Sender {
             Err(error) => error,
         };
         self.record_error(&address, &error, request.write_id());
+        if request.write_id().is_some() && retry::may_have_happened(&error) {
+            retries.bound_cluster = cluster.or_else(|| self.known_cluster());
+        }
 
         // This error comes from the leader of placement, so it is final.
         if is_about_placement(request) && matches!(error, Error::NotFound { .. }) {

@@ -3,31 +3,38 @@
 //! A position belongs to one cluster. After a restore or the promotion of a standby, another cluster can answer at the same
 //! addresses. It would accept the position, and never report the deletion of the keys that it lacks.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{AdminRequest, Request, Response, StatusQuery};
 use quorate_base::types::ClusterId;
 
-use super::{Options, Sender};
+use super::Sender;
 
 impl Sender {
     /// A clone whose reads fail as after a loss of history if another cluster takes over. If it knows no cluster yet, it
     /// asks right after the first read, which therefore needs no routes.
     pub(crate) fn for_one_cluster(&self) -> Sender {
         let only_cluster =
-            self.options.cluster.is_none().then(|| self.only_cluster.clone().unwrap_or_default());
+            self.only_cluster.clone().or_else(|| self.options.cluster.is_none().then(Arc::default));
         Sender { only_cluster, ..self.clone() }
     }
 
+    /// Like [`Sender::for_one_cluster`], for reads that continue earlier ones in this cluster.
+    pub(crate) fn only_in(&self, cluster: ClusterId) -> Sender {
+        Sender { only_cluster: Some(Arc::new(OnceLock::from(cluster))), ..self.clone() }
+    }
+
     /// Asks for the id of the cluster, unless it is known. Cancel-safe.
-    pub(crate) async fn learn_cluster(&self, deadline: Option<Duration>) -> Result<()> {
-        if self.known_cluster().is_none() {
-            let (request, _) = AdminRequest::status(StatusQuery::default()).into_parts();
-            self.send_until_final(request, deadline, None).await?;
+    pub(crate) async fn learn_cluster(&self, deadline: Option<Duration>) -> Result<ClusterId> {
+        if let Some(cluster) = self.known_cluster() {
+            return Ok(cluster);
         }
-        Ok(())
+
+        let (request, status_of) = AdminRequest::status(StatusQuery::default()).into_parts();
+        let status = status_of(self.send_until_final(request, deadline, None, None).await?)?;
+        Ok(self.known_cluster().unwrap_or(status.cluster))
     }
 
     pub(super) async fn send_to_only_cluster(
@@ -36,22 +43,19 @@ impl Sender {
         request: Request,
         deadline: Option<Duration>,
     ) -> Result<Response> {
-        // Start the task here: one that a clone below starts would accept only this cluster.
-        self.follow_members();
         let mut cluster = only.get().copied().or_else(|| self.known_cluster());
-        let mut answer = self.of_cluster(cluster).send_until_final(request.clone(), deadline, None).await;
+        let mut answer = self.send_until_final(request.clone(), deadline, None, cluster).await;
 
         // The routes were outdated before the series began.
         if let Err(Error::WrongCluster { actual, .. }) = answer
             && only.get().is_none_or(|only| *only == actual)
         {
             cluster = Some(actual);
-            answer = self.of_cluster(cluster).send_until_final(request, deadline, None).await;
+            answer = self.send_until_final(request, deadline, None, cluster).await;
         }
 
         if answer.is_ok() && cluster.is_none() {
-            self.learn_cluster(deadline).await?;
-            cluster = self.known_cluster();
+            cluster = Some(self.learn_cluster(deadline).await?);
         }
 
         match (answer, cluster) {
@@ -63,10 +67,6 @@ impl Sender {
 
     pub(super) fn known_cluster(&self) -> Option<ClusterId> {
         self.options.cluster.or_else(|| self.with_routes(|routes| routes.cluster()))
-    }
-
-    fn of_cluster(&self, cluster: Option<ClusterId>) -> Sender {
-        Sender { options: Options { cluster, ..self.options.clone() }, ..self.clone() }
     }
 }
 

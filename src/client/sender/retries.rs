@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_api::error::Error;
 use quorate_api::wire::request::Request;
-use quorate_base::types::RequestId;
+use quorate_base::types::{ClusterId, RequestId};
 
 use crate::attempts::Attempts;
 use crate::patience::Patience;
@@ -29,6 +29,9 @@ pub(super) struct Retries {
     overloads: u32,
     tried_since_wait: usize,
     may_be_applied: bool,
+    /// The only cluster that may get the request: that of its position, or the one that may have applied a write. No other
+    /// one would recognize the id of that write.
+    pub(super) bound_cluster: Option<ClusterId>,
     previous_error: Option<Error>,
     patience: Patience,
     /// The nodes that were tried, for the final error.
@@ -55,6 +58,7 @@ impl Retries {
             overloads: 0,
             tried_since_wait: 0,
             may_be_applied: false,
+            bound_cluster: None,
             previous_error: None,
             patience: Patience::new(attempt, request),
             tried: Attempts::new(deadline),

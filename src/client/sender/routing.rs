@@ -2,14 +2,14 @@
 //! errors, and with lookups when these show that the routes are outdated. Routes are only hints.
 
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use quorate_api::error::Error;
 use quorate_api::wire::request::{
-    AdminRequest, AdminResponse, NodeStatus, Request, Response, RoutingRequest, StatusQuery,
+    AdminRequest, AdminResponse, Request, Response, RoutingRequest, StatusQuery,
 };
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::spawn;
@@ -22,6 +22,8 @@ use crate::retry::Target;
 
 /// Time limit for finding the leader. The information is only a hint.
 const LEARN_DEADLINE: Duration = Duration::from_millis(500);
+/// A client without a further request asks for its cluster this long after its first answer. A command has ended by then.
+const FIRST_LEARN_DELAY: Duration = Duration::from_millis(100);
 /// Minimum time between two requests for all routes of a node, in milliseconds.
 const LEARN_INTERVAL_MS: u64 = 1_000;
 /// The same for the route of one key. Until the client has it, a node forwards the requests of that shard.
@@ -39,6 +41,7 @@ pub(super) struct Lookups {
     located_ms: Mutex<Option<u64>>,
     listed_ms: Mutex<Option<u64>>,
     locates: AtomicU32,
+    has_first_answer: AtomicBool,
 }
 
 /// A node whose response has shown that the routes are outdated.
@@ -71,17 +74,16 @@ impl Sender {
 
     /// Makes a configured endpoint the entry node again if it is ready. Runs in its own task, so that an unresponsive node delays
     /// no request.
-    ///
-    /// The first endpoint decides which cluster is meant; a later one may be a standby. But a client does not leave an endpoint
-    /// for another cluster, which may be the source of a promoted standby.
     pub(super) async fn return_if_ready(self, endpoint: String) {
         if self.channel.address_once(&endpoint).is_ready(self.options.attempt).await != Ok(true) {
             return;
         }
 
-        let is_known = |status: NodeStatus| self.known_cluster().is_none_or(|known| known == status.cluster);
-        if self.with_routes(|routes| routes.may_change_cluster_at(&endpoint))
-            || self.status_once(&endpoint).await.is_ok_and(is_known)
+        let Ok(status) = self.status_once(&endpoint).await else {
+            return;
+        };
+        if self.maybe_follow(&endpoint, status.cluster, Instant::now() + self.options.attempt).await
+            && self.known_cluster() == Some(status.cluster)
         {
             self.with_routes(|routes| routes.return_to(&endpoint));
         }
@@ -155,10 +157,19 @@ impl Sender {
         }
     }
 
+    /// Learns the cluster before another one can get this address.
+    async fn learn_first_cluster(self, address: String) {
+        sleep(FIRST_LEARN_DELAY).await;
+        if self.known_cluster().is_none() {
+            self.learn(&address).await;
+        }
+    }
+
     /// Requests the route of a key. Errors are ignored too.
     async fn locate(&self, address: &str, key: Key) {
         let (request, route_of) = RoutingRequest::locate(key).into_parts();
-        let response = self.attempt(address, &request, LEARN_DEADLINE).await;
+        let response =
+            self.call(address, &request, self.known_cluster(), LEARN_DEADLINE, LEARN_DEADLINE).await;
         let Ok(route) = response.and_then(route_of) else {
             return;
         };
@@ -176,8 +187,10 @@ impl Sender {
     async fn learn_all(self, address: String) {
         let cluster = self.with_routes(|routes| routes.cluster());
         let (request, routes_of) = RoutingRequest::routes(0).into_parts();
-        let Ok((_, all)) =
-            self.call(&address, &request, LIST_DEADLINE, LIST_DEADLINE).await.and_then(routes_of)
+        let Ok((_, all)) = self
+            .call(&address, &request, self.known_cluster(), LIST_DEADLINE, LIST_DEADLINE)
+            .await
+            .and_then(routes_of)
         else {
             return;
         };
@@ -223,6 +236,10 @@ impl Sender {
         }
 
         if !has_current_routes {
+            if !self.lookups.has_first_answer.swap(true, Ordering::Relaxed) {
+                spawn(self.clone().learn_first_cluster(address.to_owned()));
+            }
+
             let key = request.anchor().map(|anchor| Key::from(anchor.key().into_owned()));
             let answers = answered(response);
             let answered = if let [only] = answers { Some(*only) } else { None };

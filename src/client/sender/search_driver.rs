@@ -19,9 +19,6 @@ use super::Sender;
 use crate::attempts::Attempts;
 use crate::search::{Rank, Search, WAVE, WAVE_INTERVAL};
 
-/// A client does not return from another cluster, such as its standby. So it goes there only after so long a silence of its own.
-const OTHER_CLUSTER_AFTER_MS: u64 = 10_000;
-
 /// The last search of a client, which may still run.
 #[derive(Default)]
 pub(super) struct LastSearch(Mutex<Option<Shared<BoxFuture<'static, SearchResult>>>>);
@@ -36,7 +33,6 @@ struct SearchResult {
 /// The best node of a search.
 pub(super) struct FoundNode {
     address: String,
-    rank: Rank,
     /// Set if the node is ready, and does not belong to another cluster.
     pub(super) status: Option<NodeStatus>,
 }
@@ -51,9 +47,8 @@ impl Sender {
         end: Instant,
         failures: &mut Attempts,
     ) -> Option<String> {
-        let now_ms = self.now_ms();
         let address_count = self.with_routes(|routes| {
-            routes.record_silence(silent, now_ms);
+            routes.record_silence(silent);
             routes.count()
         });
         if address_count <= 2 || is_injected("no-search") {
@@ -85,17 +80,11 @@ impl Sender {
     }
 
     async fn change_entry(self, silent: String) -> SearchResult {
-        let found = self.search(&silent).await;
-        let now_ms = self.now_ms();
-        let address = found.map(|found| {
-            self.with_routes(|routes| {
-                if found.rank == Rank::OtherCluster && routes.silence_ms(now_ms) < OTHER_CLUSTER_AFTER_MS {
-                    return silent;
-                }
-                routes.enter_at(&found.address);
-                found.address
-            })
-        });
+        // At a node of another cluster, the next attempt decides whether the client follows it.
+        let address = self.search(&silent).await.map(|found| found.address);
+        if let Some(address) = &address {
+            self.with_routes(|routes| routes.enter_at(address));
+        }
         SearchResult { address, at: Instant::now() }
     }
 
@@ -130,12 +119,12 @@ impl Sender {
             };
         }
 
-        let (rank, best) = search.best()?;
+        let (_, best) = search.best()?;
         let status = statuses.remove(&best);
         if let Some(status) = &status {
             self.with_routes(|routes| routes.observe(status));
         }
-        Some(FoundNode { address: addresses[best].clone(), rank, status })
+        Some(FoundNode { address: addresses[best].clone(), status })
     }
 
     /// Asks on a connection that is closed afterwards.
@@ -152,7 +141,7 @@ impl Sender {
     /// `None` if requests should not go to this address.
     fn rank(&self, address: &str, answer: &Result<NodeStatus>, failed: &str) -> Option<Rank> {
         // Another program or cluster may answer at an address that a node has reported.
-        let is_given = self.with_routes(|routes| routes.cluster_at(address).is_none());
+        let is_given = self.with_routes(|routes| routes.is_given(address));
         let status = match answer {
             Ok(status) => status,
             Err(Error::Overloaded { .. }) => return Some(Rank::Answers),

@@ -52,6 +52,7 @@ impl Host {
             disk_full_in_s: self.disk.full_in.borrow().map(|time| time.as_secs()),
             groups: groups.iter().map(|it| self.group_status(it)).collect(),
             members: self.cluster.members.list(),
+            lineage: self.cluster.standby.lineage(),
         }
     }
 

@@ -53,14 +53,16 @@ pub async fn catch_up(target: &Target, patience: Duration) -> Result<bool> {
 
 /// Ends the copying, opens the keyspaces of etcd clients, and removes the keys of the standby. Can be repeated.
 /// Also returns the keyspaces that stay closed, see [`etcd::finish`].
-pub async fn promote(target: &mut Target) -> Result<(Progress, Vec<KeyspaceName>)> {
+pub async fn promote(target: &mut Target, is_drill: bool) -> Result<(Progress, Vec<KeyspaceName>)> {
     loop {
         let stored = target.stored().await?;
         let progress = stored.progress.clone().ok_or_else(no_standby)?;
         if progress.complete == Timestamp::ZERO {
             return Err(Error::invalid("standby", "its first copy has not ended, so keys are missing"));
         }
-        if progress.is_promoted || target.claim(&stored, Progress { is_promoted: true, ..progress }).await? {
+        if progress.is_promoted
+            || target.claim(&stored, Progress { is_promoted: true, is_drill, ..progress }).await?
+        {
             break;
         }
     }

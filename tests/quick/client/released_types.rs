@@ -197,7 +197,7 @@ complete! {
     GroupStatus: GroupStatus { group: _, replica: _, role: _, leader: _, term: _, last_index: _,
         applied_index: _, purged_index: _, shard: _, state_hash: _ },
     NodeStatus: NodeStatus { cluster: _, member: _, version: _, uptime_s: _, ready: _, free_bytes: _,
-        disk_full_in_s: _, groups: _, members: _ },
+        disk_full_in_s: _, groups: _, members: _, lineage: _ },
     OverviewQuery: OverviewQuery { shards: _ },
     Page: Page { items: _, ttls: _, rest: _, as_of: _, rest_snapshot: _, answered: _, unordered: _ },
     ReadableShard: ReadableShard { shard: _, last: _, oldest: _, history_ms: _, clock_ms: _ },

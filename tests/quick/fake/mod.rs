@@ -34,9 +34,9 @@ use quorate::types::{
 };
 use quorate::wire::request::{
     AdminRequest, AdminResponse, AppendRequest, AppendResponse, Call, ChangesPage, Channel,
-    ConsistentSnapshot, GroupStatus, KeyRequest, KeyResponse, NodeStatus, Page, ReadChanges, ReadableShard,
-    Request, Response, Route, RoutingRequest, RoutingResponse, Scan, Service, ShardRoute, SnapshotHeader,
-    WatchShard, WatchedShard,
+    ConsistentSnapshot, GroupStatus, KeyRequest, KeyResponse, Lineage, NodeStatus, Page, ReadChanges,
+    ReadableShard, Request, Response, Route, RoutingRequest, RoutingResponse, Scan, Service, ShardRoute,
+    SnapshotHeader, WatchShard, WatchedShard,
 };
 
 /// The cluster's time at the start.
@@ -67,6 +67,7 @@ pub(crate) struct Cluster(Arc<Mutex<State>>);
 
 pub(crate) struct State {
     pub(crate) cluster: ClusterId,
+    pub(crate) lineage: Lineage,
     pub(crate) data: BTreeMap<Key, Versioned>,
     /// Every version ever written, in order.
     pub(crate) versions: Vec<(Key, RequestId)>,
@@ -128,6 +129,7 @@ impl Cluster {
     pub(crate) fn new() -> Cluster {
         Cluster(Arc::new(Mutex::new(State {
             cluster: cluster_id(),
+            lineage: Lineage::default(),
             data: BTreeMap::new(),
             versions: Vec::new(),
             history: Vec::new(),
@@ -792,6 +794,7 @@ impl State {
             ready: !self.not_ready.contains(&node),
             free_bytes: 1 << 30,
             disk_full_in_s: None,
+            lineage: self.lineage,
             groups,
             members: self.nodes().map(|node| self.member(node)).collect(),
         }

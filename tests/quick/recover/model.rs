@@ -143,6 +143,7 @@ impl Cluster {
             ready: false,
             free_bytes: 0,
             disk_full_in_s: None,
+            lineage: Default::default(),
             groups: Vec::new(),
             members: self.members_of(node).cloned().collect(),
         }))

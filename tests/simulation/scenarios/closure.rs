@@ -51,7 +51,7 @@ fn a_closure_waits_for_admitted_writes_and_the_standby_gets_them() {
 
         let mut target = Target::new(Arc::clone(&copy));
         assert!(promote::catch_up(&target, WAIT).await.unwrap());
-        promote::promote(&mut target).await.unwrap();
+        promote::promote(&mut target, false).await.unwrap();
         assert!(Kv::new(copy).get("slow".into(), ReadOptions::default()).await.unwrap().found.is_some());
     });
 }

@@ -13,8 +13,8 @@ use crate::wire::convert::{
 };
 use crate::wire::proto::v1;
 use crate::wire::request::{
-    AddReplica, BeginHistory, ChangesPage, GroupStatus, HoldHistory, NodeStatus, RaiseTimestamp, ReadChanges,
-    ReadableShard, ReplicaName, SplitShard, StatusQuery, TransferLeader,
+    AddReplica, BeginHistory, ChangesPage, GroupStatus, HoldHistory, Lineage, NodeStatus, RaiseTimestamp,
+    ReadChanges, ReadableShard, ReplicaName, SplitShard, StatusQuery, TransferLeader,
 };
 
 pub fn status_request_of(request: v1::StatusRequest) -> Result<ForCluster<StatusQuery>> {
@@ -243,6 +243,8 @@ pub fn status_out(status: NodeStatus) -> v1::StatusResponse {
         disk_full_in_s: status.disk_full_in_s,
         groups: status.groups.into_iter().map(encode_group_status).collect(),
         members: status.members.into_iter().map(encode_member).collect(),
+        is_standby: status.lineage.is_standby,
+        source_cluster_id: cluster_bytes(status.lineage.source),
     }
 }
 
@@ -259,6 +261,10 @@ pub fn status_of(response: v1::StatusResponse) -> Result<NodeStatus> {
         disk_full_in_s: response.disk_full_in_s,
         groups: groups.collect::<Result<_>>()?,
         members: members.collect::<Result<_>>()?,
+        lineage: Lineage {
+            is_standby: response.is_standby,
+            source: decode_cluster_id(&response.source_cluster_id)?,
+        },
     })
 }
 

@@ -157,6 +157,16 @@ pub struct NodeStatus {
     pub groups: Vec<GroupStatus>,
     /// The nodes that this node knows.
     pub members: Vec<Member>,
+    pub lineage: Lineage,
+}
+
+/// Whether a cluster is or was a standby. Clients of the source follow it after its promotion, and not before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Lineage {
+    /// Whether the cluster is a standby that has not been promoted.
+    pub is_standby: bool,
+    /// Its source, also after a promotion that was no drill. A node that starts learns it from placement.
+    pub source: Option<ClusterId>,
 }
 
 /// One replica on a node, and its group.

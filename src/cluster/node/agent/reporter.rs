@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use quorate_api::error::Result;
+use quorate_api::wire::request::Lineage;
 use quorate_base::env::clock::Clock;
 use quorate_base::env::tasks::TaskResult;
 use quorate_base::env::throttle::SnapshotThrottle;
@@ -214,6 +215,9 @@ impl Reporter {
             self.reported.snapshot_throttle.set(orders.snapshot_bytes_per_second);
             metrics::limited_keyspaces(&orders.limits.usage);
             self.reported.limits.send_replace(orders.limits);
+            self.reported
+                .standby
+                .learn_lineage(Lineage { is_standby: orders.is_standby, source: orders.source });
             self.reported.standby.learn(orders.is_standby).await;
             // After the mark of a standby, since a new node admits requests from here on.
             self.reported.closure.learn(orders.closure).await;

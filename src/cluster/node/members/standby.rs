@@ -5,12 +5,14 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use tracing::{info, warn};
 
+use quorate_api::wire::request::Lineage;
 use quorate_base::env::files::Files;
+use quorate_base::env::sync::Locked;
 
 use crate::node::members::saved_list::SavedList;
 
@@ -20,6 +22,7 @@ const FILE: &str = "standby";
 pub struct StandbyMark {
     is_set: AtomicBool,
     is_outdated: AtomicBool,
+    reported: Mutex<Option<Lineage>>,
     saved_list: SavedList,
 }
 
@@ -28,12 +31,28 @@ impl StandbyMark {
     pub fn open(files: Arc<dyn Files>, directory: &Path) -> io::Result<StandbyMark> {
         let saved_list = SavedList::new(files, directory, FILE);
         let is_set = saved_list.read::<bool>()?.contains(&true);
-        Ok(StandbyMark { is_set: is_set.into(), is_outdated: false.into(), saved_list })
+        Ok(StandbyMark {
+            is_set: is_set.into(),
+            is_outdated: false.into(),
+            reported: Mutex::default(),
+            saved_list,
+        })
     }
 
     /// Whether the cluster may be a standby.
     pub fn is_set(&self) -> bool {
         self.is_set.load(Ordering::Relaxed) && !self.is_outdated.load(Ordering::Relaxed)
+    }
+
+    /// What the node tells clients. Only placement knows whether a promotion was a drill.
+    pub fn lineage(&self) -> Lineage {
+        let marked = Lineage { is_standby: self.is_set(), source: None };
+        self.reported.locked().filter(|_| !self.is_outdated.load(Ordering::Relaxed)).unwrap_or(marked)
+    }
+
+    /// Records what placement has sent.
+    pub fn learn_lineage(&self, lineage: Lineage) {
+        *self.reported.locked() = Some(lineage);
     }
 
     /// Records that the keys show a promotion. The release that made it may not know the mark.

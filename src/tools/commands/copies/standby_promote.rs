@@ -103,7 +103,7 @@ pub(super) async fn promote(
 
     let promoted = async {
         new_history::before_promotion(&target, context).await?;
-        promote::promote(&mut target).await
+        promote::promote(&mut target, args.drill).await
     };
     let (progress, closed) = promoted.await.map_err(|error| match source {
         Some(_) => {

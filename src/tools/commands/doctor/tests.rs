@@ -63,6 +63,7 @@ fn status(node: NodeId) -> NodeStatus {
         ready: true,
         free_bytes: 900 * MIB,
         disk_full_in_s: None,
+        lineage: Default::default(),
         groups: vec![group],
         members: NODES.map(member).into(),
     }

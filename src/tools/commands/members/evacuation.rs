@@ -227,6 +227,7 @@ mod tests {
             ready: true,
             free_bytes: 0,
             disk_full_in_s: None,
+            lineage: Default::default(),
             groups,
             members: Vec::new(),
         });

@@ -116,7 +116,7 @@ class GroupStatus(_message.Message):
     def __init__(self, group: _Optional[int] = ..., replica: _Optional[int] = ..., role: _Optional[str] = ..., leader: _Optional[int] = ..., term: _Optional[int] = ..., last_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., purged_index: _Optional[int] = ..., shard: _Optional[_Union[ShardDescriptor, _Mapping]] = ..., state_hash: _Optional[int] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("cluster_id", "member", "version", "uptime_s", "ready", "free_bytes", "groups", "members", "disk_full_in_s")
+    __slots__ = ("cluster_id", "member", "version", "uptime_s", "ready", "free_bytes", "groups", "members", "disk_full_in_s", "is_standby", "source_cluster_id")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     MEMBER_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -126,6 +126,8 @@ class StatusResponse(_message.Message):
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     DISK_FULL_IN_S_FIELD_NUMBER: _ClassVar[int]
+    IS_STANDBY_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     cluster_id: bytes
     member: Member
     version: str
@@ -135,7 +137,9 @@ class StatusResponse(_message.Message):
     groups: _containers.RepeatedCompositeFieldContainer[GroupStatus]
     members: _containers.RepeatedCompositeFieldContainer[Member]
     disk_full_in_s: int
-    def __init__(self, cluster_id: _Optional[bytes] = ..., member: _Optional[_Union[Member, _Mapping]] = ..., version: _Optional[str] = ..., uptime_s: _Optional[int] = ..., ready: bool = ..., free_bytes: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupStatus, _Mapping]]] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., disk_full_in_s: _Optional[int] = ...) -> None: ...
+    is_standby: bool
+    source_cluster_id: bytes
+    def __init__(self, cluster_id: _Optional[bytes] = ..., member: _Optional[_Union[Member, _Mapping]] = ..., version: _Optional[str] = ..., uptime_s: _Optional[int] = ..., ready: bool = ..., free_bytes: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupStatus, _Mapping]]] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., disk_full_in_s: _Optional[int] = ..., is_standby: bool = ..., source_cluster_id: _Optional[bytes] = ...) -> None: ...
 
 class TransferLeaderRequest(_message.Message):
     __slots__ = ("group", "to", "cluster_id")

@@ -7,6 +7,7 @@ use futures::future::try_join_all;
 use tracing::warn;
 
 use quorate_api::error::{Error, Result};
+use quorate_api::standby_record;
 use quorate_api::wire::convert::access::decode_table;
 use quorate_api::wire::request::{
     AdminRequest, AdminResponse, InternalRequest, InternalResponse, OverviewQuery, Request, Response,
@@ -98,6 +99,7 @@ impl PlacementClient {
             steps: self.shared.observed.record_report(term, report, &state),
             changes: state.changes_since(report.since),
             hosts: self.hosts()?,
+            source: standby_record::source_of(state.settings()),
             snapshot_bytes_per_second: Policy::of(state.settings()).snapshot_bytes_per_second,
             access: (report.node.access_number != state.access().number).then(|| state.access().clone()),
             feature_level: self.shared.observed.feature_level(term, &state),

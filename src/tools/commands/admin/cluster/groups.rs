@@ -250,6 +250,7 @@ mod tests {
             ready: true,
             free_bytes: 0,
             disk_full_in_s: None,
+            lineage: Default::default(),
             groups: vec![group(GroupId::Placement, None), group(SHARD, Some(shard))],
             members: Vec::new(),
         };

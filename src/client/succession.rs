@@ -1,0 +1,52 @@
+//! Decides when another cluster has replaced that of a client. Pure.
+//!
+//! One endpoint proves little, since a node of another cluster can get the address of a stopped node.
+
+use quorate_api::wire::request::{Lineage, NodeStatus};
+use quorate_base::types::ClusterId;
+
+/// What a status says about its cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct KnownCluster {
+    pub(crate) id: ClusterId,
+    pub(crate) lineage: Lineage,
+}
+
+impl KnownCluster {
+    pub(crate) fn of(status: &NodeStatus) -> KnownCluster {
+        KnownCluster { id: status.cluster, lineage: status.lineage }
+    }
+
+    /// A cluster whose status is unknown.
+    pub(crate) fn with_id(id: ClusterId) -> KnownCluster {
+        KnownCluster { id, lineage: Lineage::default() }
+    }
+
+    /// Whether this is the promoted standby of the other cluster.
+    pub(crate) fn succeeds(&self, other: ClusterId) -> bool {
+        self.lineage.source == Some(other) && !self.lineage.is_standby
+    }
+}
+
+/// How many endpoints must answer for another cluster before it has replaced the own one. `None`: no number is enough.
+pub(crate) fn votes_needed(
+    own: KnownCluster,
+    other: KnownCluster,
+    endpoints: usize,
+    is_own_required: bool,
+) -> Option<usize> {
+    let majority = endpoints / 2 + 1;
+    if other.succeeds(own.id) {
+        Some(1)
+    } else if is_own_required {
+        // The client does not go there. It only stops waiting for its own cluster.
+        Some(majority)
+    } else if own.lineage.source == Some(other.id) {
+        // A former source may return, and have most of the endpoints.
+        Some(if own.lineage.is_standby { 1 } else { endpoints })
+    } else if other.lineage.is_standby && !own.lineage.is_standby {
+        None
+    } else {
+        Some(majority)
+    }
+}
