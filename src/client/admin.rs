@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use tokio::sync::OnceCell;
 
 use quorate_api::error::{Advice, Error, Result};
 use quorate_api::wire::request::{
     AddReplica, AdminRequest, BeginHistory, ChangesPage, GroupStatus, HoldHistory, KeyRequest, NodeStatus,
     OverviewQuery, RaiseTimestamp, ReadChanges, ReadableShard, Recover, ReplicaName, SplitShard, StatusQuery,
-    TransferLeader,
+    TransferLeader, TypedRequest,
 };
 use quorate_base::types::access::{AccessCopy, AccessOverview};
 use quorate_base::types::defrag::{DefragAnswer, DefragRequest};
@@ -25,6 +26,9 @@ use quorate_base::types::{GroupId, Key, NodeId, ReplicaId, ShardId, Timestamp};
 
 use crate::sender::Sender;
 use crate::shards::Shards;
+
+/// How long a silent endpoint delays the check of all endpoints.
+const ENDPOINT_WAIT: Duration = Duration::from_secs(2);
 
 /// The status of all nodes that responded, and the errors of the others.
 #[derive(Debug, Clone, PartialEq)]
@@ -103,12 +107,20 @@ impl ClusterStatus {
 #[derive(Clone)]
 pub struct Admin {
     sender: Arc<Sender>,
+    /// Set if the first change must check the endpoints.
+    endpoint_check: Option<Arc<OnceCell<()>>>,
 }
 
 impl Admin {
     /// Uses the given sender.
     pub fn new(sender: Arc<Sender>) -> Admin {
-        Admin { sender }
+        Admin { sender, endpoint_check: None }
+    }
+
+    /// A client that calls [`Admin::check_endpoints`] before its first change. For commands. Any release can change it.
+    #[doc(hidden)]
+    pub fn checking_endpoints(self) -> Admin {
+        Admin { endpoint_check: Some(Arc::default()), ..self }
     }
 
     /// The status of the first node that responds. Cancel-safe.
@@ -159,7 +171,7 @@ impl Admin {
     pub async fn defrag(&self, node: NodeId, force: bool) -> Result<DefragAnswer> {
         let mut request = DefragRequest::new(node, force, 0);
         loop {
-            let answer = self.sender.send(AdminRequest::defrag(request), None).await?;
+            let answer = self.change(AdminRequest::defrag(request), None).await?;
             match answer.ticket {
                 Some(ticket) => request.ticket = ticket,
                 None => return Ok(answer),
@@ -261,7 +273,7 @@ impl Admin {
         to: Option<NodeId>,
         deadline: Option<Duration>,
     ) -> Result<()> {
-        self.sender.send(AdminRequest::transfer_leader(TransferLeader { group, to }), deadline).await
+        self.change(AdminRequest::transfer_leader(TransferLeader { group, to }), deadline).await
     }
 
     /// All shards that a node reports within `each`, in the order of their keys: see
@@ -284,7 +296,7 @@ impl Admin {
         at: Key,
         deadline: Option<Duration>,
     ) -> Result<(ShardDescriptor, ShardDescriptor)> {
-        self.sender.send(AdminRequest::split_shard(SplitShard { shard, at }), deadline).await
+        self.change(AdminRequest::split_shard(SplitShard { shard, at }), deadline).await
     }
 
     /// Adds a replica of a shard on `node` and waits until it is a voter. A repeated request joins the one in
@@ -298,7 +310,7 @@ impl Admin {
         node: NodeId,
         deadline: Option<Duration>,
     ) -> Result<ShardDescriptor> {
-        self.sender.send(AdminRequest::add_replica(AddReplica { shard, node }), deadline).await
+        self.change(AdminRequest::add_replica(AddReplica { shard, node }), deadline).await
     }
 
     /// Removes a replica of a shard. A replica that does not exist is no error. A repeated request joins the
@@ -312,7 +324,7 @@ impl Admin {
         replica: ReplicaId,
         deadline: Option<Duration>,
     ) -> Result<ShardDescriptor> {
-        self.sender.send(AdminRequest::remove_replica(ReplicaName { shard, replica }), deadline).await
+        self.change(AdminRequest::remove_replica(ReplicaName { shard, replica }), deadline).await
     }
 
     /// The state of placement. Contains the shards only if requested. Cancel-safe.
@@ -334,7 +346,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Invalid`] if the change is not possible, [`Error::NotFound`] if its subject does not exist.
     pub async fn arrange(&self, arrangement: Arrangement, deadline: Option<Duration>) -> Result<()> {
-        self.sender.send(AdminRequest::arrange(arrangement), deadline).await
+        self.change(AdminRequest::arrange(arrangement), deadline).await
     }
 
     /// All keyspaces by name, including deleted ones. Cancel-safe.
@@ -415,6 +427,27 @@ impl Admin {
         self.sender.send(KeyRequest::read_changes(wanted), deadline).await
     }
 
+    /// Fails if the given addresses belong to several clusters. For commands. Any release can change it.
+    #[doc(hidden)]
+    pub async fn check_endpoints(&self) -> Result<()> {
+        let endpoints = self.sender.endpoints();
+        if endpoints.len() == 1 {
+            return Ok(());
+        }
+        check_one_cluster(&self.ask_all(endpoints, ENDPOINT_WAIT.min(self.sender.deadline())).await)
+    }
+
+    async fn change<A>(
+        &self,
+        request: TypedRequest<A, AdminRequest>,
+        deadline: Option<Duration>,
+    ) -> Result<A> {
+        if let Some(check) = &self.endpoint_check {
+            Box::pin(check.get_or_try_init(|| self.check_endpoints())).await?;
+        }
+        self.sender.send(request, deadline).await
+    }
+
     async fn ask_all(&self, addresses: Vec<String>, each: Duration) -> Vec<(String, Result<NodeStatus>)> {
         let questions = addresses.into_iter().map(|address| async move {
             let answer = self.status_of(&address, each).await;
@@ -431,7 +464,7 @@ fn check_one_cluster(answers: &[(String, Result<NodeStatus>)]) -> Result<()> {
     let Some((first, cluster)) = clusters.next() else { return Ok(()) };
     let Some((second, other)) = clusters.find(|(_, other)| *other != cluster) else { return Ok(()) };
     let reason = format!(
-        "{first} belongs to cluster {cluster}, but {second} belongs to cluster {other}; give only nodes of one cluster"
+        "{first} belongs to cluster {cluster}, but {second} belongs to cluster {other}; give only nodes of one cluster, or select one with the option --cluster"
     );
     Err(Error::invalid("endpoints", reason))
 }

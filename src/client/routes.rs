@@ -164,6 +164,10 @@ impl Routes {
         }
     }
 
+    pub(super) fn endpoints(&self) -> &[String] {
+        &self.endpoints
+    }
+
     pub(super) fn is_given(&self, address: &str) -> bool {
         self.endpoints.iter().any(|given| given == address)
     }

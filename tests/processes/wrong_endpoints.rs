@@ -2,11 +2,19 @@
 
 #![allow(clippy::unwrap_used)]
 
-use quorate::testkit::processes::Processes;
-use serde_json::Value as Json;
-use tokio::process::Command;
+use std::time::Duration;
 
-use crate::support::{Rig, run, try_run, until};
+use quorate::error::Error;
+use quorate::testkit::processes::Processes;
+use quorate::types::request::{Mutation, ReadKind, Write, WriteKind};
+use quorate::wire::request::{Get, KeyRequest};
+use serde_json::Value as Json;
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::process::Command;
+use tokio::task::JoinSet;
+
+use crate::support::{Rig, new_id, run, try_run, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_http_port_refers_clients_and_joining_nodes_to_their_own_ports() {
@@ -56,7 +64,12 @@ async fn endpoints_of_two_clusters_are_refused_unless_one_is_chosen() {
     let endpoints = [first.endpoints(), second.endpoints()];
     let clusters = [cluster_at(&endpoints[0], "").await, cluster_at(&endpoints[1], "").await];
     let both = endpoints.join(",");
-    for command in ["status", "node list", "shard list"] {
+    let backups = tempfile::tempdir().unwrap();
+    run(&endpoints[0], "put key value").await;
+    run(&endpoints[0], &format!("backup create {}", backups.path().display())).await;
+    let restore = format!("restore {}", backups.path().display());
+    let changes = ["delete --prefix old/", "import -", &restore, "keyspace create new", "placement pause"];
+    for command in ["status", "node list", "shard list"].into_iter().chain(changes) {
         let (code, error) = try_run(&both, command).await.unwrap_err();
         assert_eq!(code, 3, "{command}: {error}");
         for (endpoint, cluster) in endpoints.iter().zip(&clusters) {
@@ -67,6 +80,50 @@ async fn endpoints_of_two_clusters_are_refused_unless_one_is_chosen() {
         }
     }
     assert_eq!(cluster_at(&both, &format!(" --cluster {}", clusters[1])).await, clusters[1]);
+    run(&both, &format!("keyspace create new --cluster {}", clusters[1])).await;
+    assert!(run(&endpoints[1], "keyspace list").await.contains("new"));
+}
+
+/// Passes all connections to another address.
+async fn relay(listener: TcpListener, to: String) {
+    let mut connections = JoinSet::new();
+    while let Ok((mut from, _)) = listener.accept().await {
+        let mut to = TcpStream::connect(&to).await.unwrap();
+        connections.spawn(async move { copy_bidirectional(&mut from, &mut to).await });
+    }
+}
+
+/// Single attempts, since the library would repeat a refusal at another node.
+#[tokio::test(flavor = "multi_thread")]
+async fn another_cluster_at_the_node_port_of_a_dead_leader_is_no_error_of_the_client() {
+    let other = Rig::start_nodes(1, &[]).await;
+    let mut rig = Rig::start(&[]).await;
+    let leader = rig.leader().await;
+    let follower = (leader + 1) % 3;
+    let (sender, address) = (rig.client(&[follower]), rig.processes.client_address(follower));
+
+    rig.processes.kill(leader).unwrap();
+    let listener = TcpListener::bind(rig.processes.node_address(leader)).await.unwrap();
+    let mut tasks = JoinSet::new();
+    tasks.spawn(relay(listener, other.processes.node_address(0)));
+
+    until("the follower serves requests", async || {
+        let get = KeyRequest::get(Get { key: "k".into(), read: ReadKind::Linearizable });
+        let operations = vec![Mutation::Delete { key: "k".into() }];
+        let write = KeyRequest::write(Write {
+            id: new_id(),
+            kind: WriteKind::Keys { conditions: Vec::new(), operations },
+        });
+
+        let limit = Duration::from_secs(2);
+        let (read, written) =
+            tokio::join!(sender.ask(&address, get, limit), sender.ask(&address, write, limit));
+        let errors = [read.err(), written.err()];
+        let is_passed_on = |error: &Error| error.to_string().contains("this node belongs to cluster");
+        assert!(!errors.iter().flatten().any(is_passed_on), "{errors:?}");
+        errors == [None, None]
+    })
+    .await;
 }
 
 /// As in a container of compose: one advertised address leads to another node, and one leads nowhere.

@@ -1121,7 +1121,8 @@ async fn shard_split_divides_a_prefix_evenly() {
 #[tokio::test(start_paused = true)]
 async fn a_split_whose_answer_is_lost_is_reported_as_done() {
     let cluster = Cluster::new();
-    // The first request to node 1 reads the state of the cluster.
+    // The first requests to node 1 read the state of the cluster, and check the endpoints.
+    cluster.fault(1, Fault::Pass);
     cluster.fault(1, Fault::Pass);
     cluster.fault(1, Fault::LoseAnswer);
     let result = run_command(&cluster, &["shard", "split", "s1", "--at", "m"]).await;

@@ -151,6 +151,11 @@ impl Sender {
         self.with_routes(|routes| routes.range_with(key))
     }
 
+    /// The addresses that the caller has given.
+    pub(crate) fn endpoints(&self) -> Vec<String> {
+        self.with_routes(|routes| routes.endpoints().to_vec())
+    }
+
     /// All known addresses, starting with the given ones.
     pub fn addresses(&self) -> Vec<String> {
         self.with_routes(|routes| routes.candidates())

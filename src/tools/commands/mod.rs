@@ -132,6 +132,11 @@ pub fn run(command: Command, context: &Context) -> LocalBoxFuture<'_, Result<(),
 }
 
 async fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
+    // These change many keys. The other such commands first check their input.
+    if matches!(command, Command::Standby(_) | Command::Etcd(_) | Command::Bench(_)) {
+        context.check_endpoints().await?;
+    }
+
     match command {
         Command::Get(args) => keys::get(args, context).await,
         Command::Put(args) => keys::put(args, context).await,

@@ -55,6 +55,15 @@ impl Context {
         Ok(())
     }
 
+    /// Refuses endpoints of several clusters, unless `--cluster` selects one. Otherwise their order would decide which one
+    /// a command changes. Call it before the change of many keys; [`Context::admin`] checks its changes itself.
+    pub async fn check_endpoints(&self) -> Result<(), Failure> {
+        if self.cluster().is_none() {
+            self.admin()?.check_endpoints().await?;
+        }
+        Ok(())
+    }
+
     /// Formats a command that a message suggests. It works when pasted into a shell: values are quoted, and
     /// the options of the connection are repeated if they were given. It names the cluster if that is pinned.
     pub fn command(&self, words: &str, flags: &[(&str, String)]) -> String {
@@ -89,7 +98,8 @@ impl Context {
 
     /// A client for administration.
     pub fn admin(&self) -> Result<Admin, Failure> {
-        Ok(Admin::new(self.sender(0, self.timeout())?))
+        let admin = Admin::new(self.sender(0, self.timeout())?);
+        Ok(if self.cluster().is_none() { admin.checking_endpoints() } else { admin })
     }
 
     /// The same client at each call, for a command that runs long and creates other clients again and again. Those begin with the

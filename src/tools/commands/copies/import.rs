@@ -145,6 +145,7 @@ pub async fn run(args: ImportArgs, context: &Context) -> Result<(), Failure> {
 
     let within = record_mapper.within().cloned();
     let (source, bytes_total) = open(&args, &mut record_mapper, context).await?;
+    context.check_endpoints().await?;
     pin_cluster(&args, deadline, context).await?;
     let kv = new_kv()?;
 

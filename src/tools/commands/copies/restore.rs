@@ -86,6 +86,7 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
         let report = users.map(|users| users.list(context)).transpose()?.unwrap_or_default();
         return restore.print_plan(&args, &problems, &report).await;
     }
+    context.check_endpoints().await?;
     if args.new_name.is_some() {
         context.pin_cluster(context.timeout()).await?;
     }

@@ -107,6 +107,7 @@ fn range_of(args: &DeleteArgs) -> Result<KeyRange, Failure> {
 async fn delete_range(args: DeleteArgs, context: &Context) -> Result<(), Failure> {
     let range = range_of(&args)?;
     let deadline = context.global.timeout.unwrap_or(DELETION_TIMEOUT);
+    context.check_endpoints().await?;
     context.pin_cluster(deadline).await?;
     let kv = args.keyspace.kv(context)?;
 

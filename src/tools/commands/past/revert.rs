@@ -226,6 +226,7 @@ async fn carry_out(
 
 async fn prepare(args: &RevertArgs, context: &Context) -> Result<Prepared, Failure> {
     let (keys, backups) = (args.keys()?, args.backups.open()?);
+    context.check_endpoints().await?;
     context.pin_cluster(context.timeout()).await?;
     let kv = context.kv()?.outlasting_overload();
     let known = keyspaces(args, context).await?;
