@@ -273,3 +273,19 @@ func TestTransactionThatReadsAHotKeyCommitsAmongAdditions(t *testing.T) {
 		t.Logf("%s took %d runs", report, runs)
 	}
 }
+
+func TestTransactionCommitsTheCounterThatItHasSeenAtTheEndOfItsTime(t *testing.T) {
+	t.Parallel()
+	db := connect(t, Config{})
+	must(db.Add(t.Context(), "ended/hits", 5, TTL(time.Second)))
+	// The second of the clock ends before the leader deletes the key.
+	time.Sleep(time.Until(time.Now().Truncate(time.Second).Add(time.Second)))
+
+	var seen Entry
+	is(t, db.Transact(t.Context(), func(tx *Tx) (err error) {
+		tx.Add("ended/hits", 1, TTL(time.Hour))
+		seen, err = tx.Get("ended/hits")
+		return err
+	}), nil)
+	equal(t, []string{string(seen.Value), string(must(db.Get(t.Context(), "ended/hits")).Value)}, []string{"1", "1"})
+}

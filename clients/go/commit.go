@@ -8,6 +8,7 @@ import (
 	"errors"
 	"maps"
 	"slices"
+	"strconv"
 )
 
 func (tx *Tx) commit(lock *Lock) error {
@@ -18,11 +19,12 @@ func (tx *Tx) commit(lock *Lock) error {
 	for _, key := range tx.changedKeys() {
 		ops = append(ops, tx.changes[key].op(key))
 	}
-	w, err := tx.client.prepare(ops, tx.conditions(), lock)
+	limits := tx.boundConditions()
+	w, err := tx.client.prepare(ops, slices.Concat(tx.read.conditions(), tx.counterConditions(), limits), lock)
 	if err != nil {
 		return err
 	}
-	w.isCommit = true
+	w.readChecks = len(w.conditions) - len(limits)
 	_, err = tx.settle(ctx, func(ctx context.Context) (Written, error) { return w.send(ctx, w.sender.clock.newWrite()) })
 	return err
 }
@@ -48,9 +50,30 @@ func (tx *Tx) firstUnreadAddition() (key string, exists bool) {
 	return "", false
 }
 
-// conditions returns those of the reads, and then those of the bounds.
-func (tx *Tx) conditions() []Condition {
-	conditions := tx.read.conditions()
+// counterConditions fail if the time of a counter that was read has ended. It keeps its version until its deletion,
+// but the addition would begin at 0, and a bound sees that 0.
+func (tx *Tx) counterConditions() (conditions []Condition) {
+	for _, key := range tx.added {
+		added, stored := tx.changes[key], tx.read.entries[key]
+		number, err := strconv.ParseInt(string(stored.Value), 10, 64)
+		switch {
+		case added.kind != changeAdd || added.ttlS == 0 || stored.TTL == 0 || err != nil:
+		case number > 0:
+			conditions = append(conditions, Condition{message: condition{Key: key, AtLeast: &number}})
+		case number < 0:
+			conditions = append(conditions, Condition{message: condition{Key: key, AtMost: &number}})
+		}
+	}
+	return conditions
+}
+
+// deleteEnded deletes a counter whose time has ended, or the next run would read it again. After a failure, that run
+// has the same conflict.
+func (tx *Tx) deleteEnded(ctx context.Context, key string) {
+	tx.client.Write(ctx, []Op{OpDelete(key)}, If(HasVersion(key, tx.read.entries[key].Version)))
+}
+
+func (tx *Tx) boundConditions() (conditions []Condition) {
 	for _, key := range slices.Sorted(maps.Keys(tx.bounds)) {
 		for _, bound := range tx.bounds[key].conditions(key) {
 			conditions = append(conditions, Condition{message: bound})
@@ -82,6 +105,10 @@ func (tx *Tx) settle(ctx context.Context, send func(context.Context) (Written, e
 	// shows that the reads were still current when the bound failed.
 	if errors.Is(err, ErrOutOfBounds) {
 		return Written{}, cmp.Or(tx.compareWith(ctx, nil), err)
+	}
+	if lost, _ := errors.AsType[*Error](err); errors.Is(err, ErrConflict) && lost.changed.isBound() {
+		tx.deleteEnded(ctx, lost.Key)
+		return Written{}, conflict(&condition{Key: lost.Key})
 	}
 	if unknown, _ := errors.AsType[*Error](err); errors.Is(err, ErrUnknownOutcome) {
 		sendAgain := unknown.resolve

@@ -22,7 +22,7 @@ type Config struct {
 	Endpoints []string
 	// Timeout limits each request with all its retries, if its context has no deadline. Default: 10 seconds.
 	Timeout time.Duration
-	// Cluster is the id that `quorate status` prints. Nodes of other clusters refuse the requests.
+	// Cluster is the id that `quorate status` prints. The client then follows no other cluster.
 	Cluster string
 
 	// TLSDir is a directory with ca.crt, and for a client certificate also tls.crt and tls.key. Each new
@@ -136,9 +136,14 @@ func (c Config) routes() (*routes, error) {
 		return nil, invalid("Endpoints", "name at least one node")
 	}
 
-	cluster, err := hex.DecodeString(strings.ReplaceAll(c.Cluster, "-", ""))
-	if err != nil || c.Cluster != "" && len(cluster) != 16 {
+	cluster, isValid := parseCluster(c.Cluster)
+	if !isValid && c.Cluster != "" {
 		return nil, invalid("Cluster", "%q does not have 32 hex digits", c.Cluster)
 	}
 	return newRoutes(addresses, cluster), nil
+}
+
+func parseCluster(text string) (id []byte, isValid bool) {
+	id, err := hex.DecodeString(strings.ReplaceAll(text, "-", ""))
+	return id, err == nil && len(id) == 16
 }

@@ -464,7 +464,7 @@ func TestOldLeadersGetNoWriteSoonAfterTheOwnNodeHasAnotherCluster(t *testing.T) 
 func TestRoutesEndAtOnceWhenTheClientLearnsOfAnotherCluster(t *testing.T) {
 	onBusySite(t, func(t *testing.T, db *Client, s *site) {
 		s.set(nodeOfOtherCluster, "a")
-		db.sender.routes.learn("a", &statusResponse{ClusterID: []byte("other"), Members: s.members})
+		db.sender.routes.follow("a", db.sender.routes.identity().id, &statusResponse{ClusterID: []byte("other"), Members: s.members})
 		equal(t, db.sender.direct.addressFor(db.sender.routes.view(), target{key: "x"}), "")
 	})
 }

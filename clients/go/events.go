@@ -3,6 +3,7 @@
 package quorate
 
 import (
+	"encoding/hex"
 	"fmt"
 	"maps"
 )
@@ -16,7 +17,7 @@ const (
 	// EventDelete means that the key was deleted or has expired.
 	EventDelete
 	// EventResolved means that all changes up to its Version were delivered; it has no key. A later watch can
-	// continue there with After. With Current, the first one follows the existing keys.
+	// continue there with After and InCluster. With Current, the first one follows the existing keys.
 	EventResolved
 	// EventReset occurs only with Current, and has no key. Forget all keys: the existing ones follow.
 	EventReset
@@ -33,13 +34,15 @@ func (kind EventKind) String() string {
 type Event struct {
 	Kind EventKind
 	Entry
+	// Cluster is set for [EventResolved]. Save it with the Version, and pass it to [InCluster].
+	Cluster string
 }
 
 func eventOf(change keyVersion) Event {
 	if change.Value == nil {
-		return Event{EventDelete, Entry{Key: change.Key, Version: change.Version}}
+		return Event{Kind: EventDelete, Entry: Entry{Key: change.Key, Version: change.Version}}
 	}
-	return Event{EventPut, newEntry(change.Key, change.Value, change.Version, change.TTLS)}
+	return Event{Kind: EventPut, Entry: newEntry(change.Key, change.Value, change.Version, change.TTLS)}
 }
 
 // position is what a watch has received.
@@ -49,6 +52,7 @@ func eventOf(change keyVersion) Event {
 type position struct {
 	wantsCurrent bool
 	resolved     uint64
+	cluster      string            // of the last call
 	newest       map[string]uint64 // the versions above resolved, which a new call sends again
 	hasReceived  bool
 	events       []Event // not delivered yet
@@ -60,7 +64,8 @@ func (p *position) isOpenedBy(response watchResponse) bool {
 }
 
 // beginCall comes before the responses of a new call. The current keys do not show what was deleted.
-func (p *position) beginCall() {
+func (p *position) beginCall(cluster []byte) {
+	p.cluster = hex.EncodeToString(cluster)
 	if p.resolved == 0 && p.hasReceived {
 		clear(p.newest)
 		p.events = append(p.events, Event{Kind: EventReset})
@@ -90,6 +95,6 @@ func (p *position) accept(response watchResponse) {
 		maps.DeleteFunc(p.newest, func(_ string, version uint64) bool { return version <= p.resolved })
 		// A map never shrinks, and this one may have had all current keys.
 		p.newest = maps.Collect(maps.All(p.newest))
-		p.events = append(p.events, Event{EventResolved, Entry{Version: p.resolved}})
+		p.events = append(p.events, Event{EventResolved, Entry{Version: p.resolved}, p.cluster})
 	}
 }

@@ -43,6 +43,8 @@ type failure struct {
 	isUnimplemented bool
 	isConnLost      bool // a ping got no answer
 
+	isClusterReplaced bool // the request belongs to a cluster that the client has left
+
 	// clockErrorMs must be added to the time in the request id. It is nil unless the node has refused that time.
 	clockErrorMs *int64
 

@@ -50,6 +50,7 @@ func (c *clusterClock) set(wallMs int64) {
 type pendingWrite struct {
 	id           requestID
 	isUncertain  bool
+	cluster      []byte // that may have applied it; no other one would recognize the id
 	refusedTimes int
 }
 
@@ -80,8 +81,8 @@ func (w *pendingWrite) toError(last *failure, resolve func(context.Context) (Wri
 	}
 
 	reason, advice := "UNKNOWN_OUTCOME", "call Resolve"
-	if last.reason == "TOO_LATE_TO_KNOW" {
-		reason, advice = last.reason, "read its keys"
+	if last.reason == "TOO_LATE_TO_KNOW" || last.isClusterReplaced {
+		reason, advice = "TOO_LATE_TO_KNOW", "read its keys"
 	}
 	const format = "write %x may have been applied; %s to find out (last attempt: %s)"
 	err := newError(ErrUnknownOutcome, reason, format, w.id, advice, last.message)

@@ -284,6 +284,9 @@ type statusResponse struct {
 	Ready     bool       `pb:"5"`
 	Groups    []struct{} `pb:"7"` // only counted
 	Members   []member   `pb:"8"`
+
+	IsStandby       bool   `pb:"10"`
+	SourceClusterID []byte `pb:"11"`
 }
 
 type member struct {

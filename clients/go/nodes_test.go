@@ -51,7 +51,7 @@ func useAllCalls(t *testing.T, db *Client, key string) {
 	ctx := t.Context()
 	watch := must(db.Watch(ctx, Key(key)))
 	first := must(db.Put(ctx, key, nil, IfAbsent(), TTL(time.Hour)))
-	equal(t, nextChange(watch), Event{EventPut, must(db.Get(ctx, key))})
+	equal(t, nextChange(watch), Event{Kind: EventPut, Entry: must(db.Get(ctx, key))})
 	equal(t, is(t, errorOf(db.Put(ctx, key, nil, IfVersion(0))), ErrConditionFailed).Version, first)
 	equal(t, is(t, errorOf(db.Add(ctx, key, 1)), ErrInvalid).Reason, "NO_SUM")
 

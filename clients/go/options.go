@@ -34,6 +34,7 @@ const (
 	optionWait
 	optionBound
 	optionCursor
+	optionCluster
 
 	optionsOfRead  = optionWeakRead | optionAfter
 	optionsOfKey   = optionIfKey | optionIfValue
@@ -53,6 +54,7 @@ type options struct {
 	wait       time.Duration
 	bounds     bounds
 	cursor     string
+	cluster    []byte
 }
 
 func parseOptions(call, key string, allowed optionKind, list []Option) (*options, error) {
@@ -166,6 +168,14 @@ func MaxStaleness(age time.Duration) Option {
 // the Version of an [EventResolved].
 func After(version uint64) Option {
 	return newOption("After", optionAfter, func(o *options) { o.freshness = &freshness{After: &version} })
+}
+
+// InCluster names the Cluster of the [EventResolved] after which a watch continues. If the client uses another
+// cluster, as after a restore, the history is lost.
+func InCluster(id string) Option {
+	cluster, isValid := parseCluster(id)
+	option := newOption("InCluster", optionCluster, func(o *options) { o.cluster = cluster })
+	return option.require(isValid, "must have 32 hex digits")
 }
 
 // At reads all shards as they were at a version of the last ten minutes.

@@ -2,7 +2,10 @@
 
 package quorate
 
-import "bytes"
+import (
+	"bytes"
+	"context"
+)
 
 // No cluster has this id, so a node answers it with its own.
 var unknownCluster = bytes.Repeat([]byte{0xff}, 16)
@@ -16,25 +19,19 @@ type clusterPin struct {
 	id []byte // nil until an attempt has succeeded
 }
 
-// try makes an attempt with the id that it passes to send. Another cluster causes a loss of history, and clears
-// the pin.
-func (p *clusterPin) try(r *routes, address string, send func(cluster []byte) *failure) *failure {
+// try makes an attempt with the id that it passes to send. If the client follows another cluster, that is a loss of
+// history, and clears the pin.
+func (p *clusterPin) try(ctx context.Context, s *sender, address string, send func(cluster []byte) *failure) *failure {
 	id := p.id
 	if id == nil {
-		id = r.likelyCluster()
+		id = s.routes.likelyCluster()
 	}
 
-	f := send(id)
-	if f != nil && f.reason == "WRONG_CLUSTER" && r.accepts(address, f.actualCluster) {
-		if p.id != nil {
-			p.id = nil
-			return &failure{reason: "INVALID", field: "after", message: address + " belongs to another cluster now, as after a restore"}
-		}
-		id = f.actualCluster
-		f = send(id)
-	}
+	id, f := s.attemptIn(ctx, address, id, p.id != nil, send)
 	if f == nil {
 		p.id = id
+	} else if f.isClusterReplaced {
+		p.id = nil
 	}
 	return f
 }

@@ -99,15 +99,6 @@ func (p *prober) receive(result probeResult) {
 	}
 }
 
-func (p *prober) addressesWith(wanted rank) (addresses []string) {
-	for _, result := range p.received {
-		if result.rank == wanted {
-			addresses = append(addresses, result.address)
-		}
-	}
-	return addresses
-}
-
 // settle waits for the canceled probes, and keeps only the best connection.
 func (p *prober) settle() {
 	all := slices.Clone(p.received)

@@ -97,9 +97,6 @@ func patienceAfter(best rank, hasProbedAll bool) (time.Duration, bool) {
 	switch best {
 	case rankReadyElsewhere:
 		return probeInterval, true
-	case rankOtherCluster:
-		// A client does not return from another cluster, so a distant node of its own gets more time.
-		return 2 * fallbackWait, hasProbedAll
 	default:
 		return fallbackWait, hasProbedAll
 	}

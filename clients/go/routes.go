@@ -24,21 +24,23 @@ type routes struct {
 	given           []string
 	requiredCluster []byte
 
-	mu             sync.RWMutex
-	addresses      []string // the given ones first
-	current        string
-	learnedCluster []byte
-	members        []member
-	nodeAt         map[string]uint64 // the node that has last answered at each given address
-	outdatedAt     time.Time         // zero until a node has answered
-	found          string            // by the last search
-	avoided        []string
-	avoidedUntil   time.Time // zero after a node was ready
+	mu         sync.RWMutex
+	addresses  []string // the given ones first
+	current    string
+	own        identity // the id is empty until a node has answered
+	members    []member
+	nodeAt     map[string]uint64 // the node that has last answered at each given address
+	outdatedAt time.Time         // zero until a node has answered
 }
 
 func newRoutes(given []string, cluster []byte) *routes {
-	r := &routes{given: given, requiredCluster: cluster, learnedCluster: cluster, addresses: given, current: given[0]}
-	r.nodeAt = map[string]uint64{}
+	r := &routes{requiredCluster: cluster, own: identity{id: cluster}, current: given[0], nodeAt: map[string]uint64{}}
+	for _, address := range given {
+		if !r.isGiven(address) {
+			r.given = append(r.given, address)
+		}
+	}
+	r.addresses = r.given
 	return r
 }
 
@@ -57,8 +59,7 @@ func (r *routes) next(tried []string) string {
 func (r *routes) firstUntried(start int, tried []string) string {
 	for i := range r.addresses {
 		address := r.addresses[(start+i)%len(r.addresses)]
-		isAvoided := slices.Contains(r.avoided, address) && time.Now().Before(r.avoidedUntil)
-		if !isAvoided && !slices.Contains(tried, address) {
+		if !slices.Contains(tried, address) {
 			return address
 		}
 	}
@@ -66,17 +67,6 @@ func (r *routes) firstUntried(start int, tried []string) string {
 		return r.firstUntried(start, nil)
 	}
 	return r.current
-}
-
-// avoid passes over the addresses of another cluster for some time, while silent nodes leave the others not ready.
-func (r *routes) avoid(addresses []string) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-
-	r.avoided = addresses
-	if r.avoidedUntil.IsZero() {
-		r.avoidedUntil = time.Now().Add(otherClusterSilence)
-	}
 }
 
 // all returns a copy of the given and the reported addresses.
@@ -91,7 +81,7 @@ func (r *routes) view() nodeView {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 
-	view := nodeView{cluster: r.learnedCluster, members: r.members, own: r.current, ownNode: r.nodeAt[r.current]}
+	view := nodeView{cluster: r.own.id, members: r.members, own: r.current, ownNode: r.nodeAt[r.current]}
 	if len(view.cluster) == 0 {
 		view.cluster = unknownCluster
 	}
@@ -121,16 +111,7 @@ func (r *routes) moveTo(address string) {
 
 	if slices.Contains(r.addresses, address) {
 		r.current = address
-		r.found = address
 	}
-}
-
-// mayReturnToAnyCluster is true at a reported address. But a search has passed over the later endpoints, and one
-// of them may be a standby.
-func (r *routes) mayReturnToAnyCluster(given, from string) bool {
-	r.mu.RLock()
-	defer r.mu.RUnlock()
-	return !r.isGiven(from) && (from != r.found || given == r.given[0])
 }
 
 // preferredTo returns the given addresses that come before an address; for a reported one, all of them.
@@ -151,8 +132,7 @@ func (r *routes) returnTo(given, from string) {
 	}
 }
 
-// clusterAt returns the id that a node must have; it is empty if any will do. From here, a reported address can
-// lead to another cluster, as behind a tunnel.
+// clusterAt returns the id for a request for the status. At a given address, the client wants to see any cluster.
 func (r *routes) clusterAt(address string) []byte {
 	if r.isGiven(address) {
 		return r.requiredCluster
@@ -160,28 +140,33 @@ func (r *routes) clusterAt(address string) []byte {
 	return r.likelyCluster()
 }
 
-// accepts reports whether the client may use a cluster that it has found at an address.
-func (r *routes) accepts(address string, cluster []byte) bool {
-	expected := r.clusterAt(address)
-	return len(expected) == 0 || bytes.Equal(expected, cluster)
+func (r *routes) identity() identity {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	return r.own
 }
 
 // likelyCluster is never empty.
 func (r *routes) likelyCluster() []byte {
+	if id := r.identity().id; len(id) > 0 {
+		return id
+	}
+	return unknownCluster
+}
+
+// hasLeft reports whether the client has followed another cluster than this one.
+func (r *routes) hasLeft(cluster []byte) bool {
+	id := r.identity().id
+	return len(id) > 0 && !bytes.Equal(id, cluster)
+}
+
+// strangers returns the given addresses that are not known to lead to the own cluster.
+func (r *routes) strangers() []string {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 
-	if len(r.learnedCluster) == 0 {
-		return unknownCluster
-	}
-	return r.learnedCluster
-}
-
-// hasLeft reports whether the client has moved away from the cluster of a call. A call to the current address can
-// find a new cluster first, so it stays while the routes have the id that they had before the call.
-func (r *routes) hasLeft(address string, cluster, learnedBefore []byte) bool {
-	learned := r.likelyCluster()
-	return !bytes.Equal(learned, cluster) && (address != r.next(nil) || !bytes.Equal(learned, learnedBefore))
+	isOwn := func(given string) bool { return given == r.current || advertises(r.members, given) }
+	return slices.DeleteFunc(slices.Clone(r.given), isOwn)
 }
 
 // idsBytes is what the ids of the cluster and of a write add to a request.
@@ -192,37 +177,41 @@ func withCluster(request []byte, m *method, cluster []byte) []byte {
 	return appendBytes(append(make([]byte, 0, len(request)+idsBytes), request...), m.clusterField, cluster)
 }
 
-// interpret turns the refusal of another cluster at a reported address into a reason to use the next node.
-func (r *routes) interpret(address string, f *failure) *failure {
-	if f.reason == "WRONG_CLUSTER" && !r.isGiven(address) {
-		return notSent(address, "a node of another cluster responds there")
+// follow moves to the cluster of a status, unless the client requires its own or has left that meanwhile.
+func (r *routes) follow(address string, from []byte, status *statusResponse) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	if len(r.requiredCluster) == 0 && bytes.Equal(r.own.id, from) {
+		r.current = address
+		clear(r.nodeAt)
+		r.adopt(address, status)
 	}
-	return f
 }
 
-// learn takes the answer to a request for the status; nil if the node has refused that.
+// learn takes the answer to a request for the status; nil if the node has refused that. It ignores other clusters.
 func (r *routes) learn(address string, status *statusResponse) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	// The given addresses can lead to several clusters. The client follows the one that gets its requests.
-	isOther := status != nil && len(r.learnedCluster) > 0 && !bytes.Equal(status.ClusterID, r.learnedCluster)
-	if isOther && address != r.current {
-		return
-	}
-
-	r.outdatedAt = time.Now().Add(learnIntervalShort)
 	if status == nil || len(status.ClusterID) == 0 {
-		return
+		r.outdatedAt = time.Now().Add(learnIntervalShort)
+	} else if len(r.own.id) == 0 || bytes.Equal(status.ClusterID, r.own.id) {
+		r.adopt(address, status)
 	}
+}
 
-	if status.Ready {
-		r.avoidedUntil = time.Time{}
-	}
+// adopt needs the mutex.
+func (r *routes) adopt(address string, status *statusResponse) {
+	r.outdatedAt = time.Now().Add(learnIntervalShort)
 	if r.isGiven(address) {
 		r.nodeAt[address] = status.Member.ID
 	}
-	r.learnedCluster = status.ClusterID
+	// A node that has just started does not know the source yet.
+	known := r.own
+	if r.own = identityOf(status); len(r.own.source) == 0 && bytes.Equal(known.id, r.own.id) {
+		r.own.source = known.source
+	}
 	r.members = status.Members
 	r.addresses = slices.Clone(r.given)
 	for _, member := range status.Members {

@@ -78,16 +78,16 @@ func TestClientSkipsAnotherClusterAndReturnsToItsEndpoint(t *testing.T) {
 		time.Sleep(3 * time.Second)
 		must(db.Put(t.Context(), "k", nil))
 		equal(t, s.addresses, "abccca")
-		equal(t, []string{sent[writeIDs](s, 0).Cluster, sent[writeIDs](s, 1).Cluster}, []string{"", "cluster"})
+		equal(t, []string{sent[writeIDs](s, 0).Cluster, sent[writeIDs](s, 1).Cluster}, []string{"cluster", "cluster"})
 	})
 }
 
 func TestClientReturnsToItsFirstEndpointOnlyWithinItsCluster(t *testing.T) {
-	for cluster, expected := range map[string]string{"cluster": "aba", "promoted": "abb"} {
+	for cluster, expected := range map[string]string{"cluster": "aba", "other": "abb"} {
 		scriptedAt(t, []string{"a", "b"}, []any{broken, done, done}, func(t *testing.T, db *Client, s *script) {
 			must(db.Put(t.Context(), "k", nil))
-			s.setReady("a", "cluster")
-			s.setReady("b", cluster)
+			s.setReady("a", cluster)
+			s.setReady("b", "cluster", member{ClientAddress: "b"})
 			time.Sleep(time.Minute)
 			must(db.Put(t.Context(), "k", nil))
 			equal(t, s.addresses, expected)
@@ -108,6 +108,8 @@ func TestScanBeginsInAnyClusterButDoesNotContinueInAnother(t *testing.T) {
 	page := &scanResponse{Resume: &keyRange{Start: "m"}, Answered: &answered{}}
 	third := &failure{reason: "WRONG_CLUSTER", actualCluster: []byte("third")}
 	scripted(t, []any{named("wrong_cluster"), page, third}, func(t *testing.T, db *Client, s *script) {
+		// A node that refuses the status counts too.
+		s.statusRefusal = named("unauthenticated").(*failure)
 		var last error
 		for _, last = range db.Scan(t.Context(), All()) {
 		}

@@ -3,6 +3,7 @@
 package quorate
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -22,6 +23,8 @@ type script struct {
 	requests  [][]byte
 	addresses string
 	statuses  map[string]*statusResponse // of the nodes that report one
+
+	statusRefusal *failure // of the other nodes; nil for a broken connection
 }
 
 // scripted runs a test with a client of the nodes a, b and c.
@@ -45,7 +48,7 @@ func (s *script) call(ctx context.Context, address string, m *method, request []
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		if s.statuses[address] == nil {
-			return nil, broken
+			return nil, cmp.Or(s.statusRefusal, broken)
 		}
 		return [][]byte{encode(s.statuses[address])}, nil
 	}

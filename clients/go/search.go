@@ -4,7 +4,6 @@
 package quorate
 
 import (
-	"bytes"
 	"context"
 	"strings"
 	"sync"
@@ -16,8 +15,6 @@ const (
 	silenceMin = time.Second
 	// For this time after a timeout, a node must answer a probe before it gets requests.
 	doubtTime = 10 * time.Second
-	// A client does not return from another cluster, so a shorter silence of its own must not take it there.
-	otherClusterSilence = 10 * time.Second
 )
 
 // searcher runs one search at a time for all requests, watches and locks of a client.
@@ -34,9 +31,7 @@ type searcher struct {
 	timedOutAt time.Time
 	silentAt   time.Time
 	answers    map[string]probeAnswer // since silentAt
-	// The last answer of the known cluster, and the start of its silence after that, or zero.
-	clusterAnsweredAt, clusterSilentSince time.Time
-	// The most useful failure of a probe since that answer.
+	// The most useful failure of a probe since the last answer of a node.
 	refusal *failure
 }
 
@@ -52,9 +47,7 @@ type search struct {
 	headStart time.Duration
 
 	done chan struct{}
-	// These are set before done is closed.
-	best         probeResult
-	hasLeftFirst bool
+	best probeResult // set before done is closed
 }
 
 func newSearcher(life context.Context, t transport, r *routes) *searcher {
@@ -83,9 +76,6 @@ func (s *searcher) noteFailure(address string, f *failure, began time.Time, hasT
 	defer s.mu.Unlock()
 
 	s.timedOutAt = time.Now()
-	if isSilent {
-		s.noteClusterSilence(began)
-	}
 	// The other attempts at a silent node fail later, and need no further search.
 	if isSilent && !began.Before(s.silentAt) {
 		s.silentAt = s.timedOutAt
@@ -97,35 +87,11 @@ func (s *searcher) noteFailure(address string, f *failure, began time.Time, hasT
 	return isSilent
 }
 
-// noteClusterSilence takes the start of an attempt or a search without an answer. It needs the mutex.
-func (s *searcher) noteClusterSilence(began time.Time) {
-	isKnown := !bytes.Equal(s.routes.likelyCluster(), unknownCluster)
-	if isKnown && s.clusterSilentSince.IsZero() && !began.Before(s.clusterAnsweredAt) {
-		s.clusterSilentSince = began
-	}
-}
-
-// noteAnswer ends the silence of the cluster.
+// noteAnswer forgets what earlier probes have seen.
 func (s *searcher) noteAnswer() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.clusterAnsweredAt = time.Now()
-	s.clusterSilentSince = time.Time{}
 	s.refusal = nil
-}
-
-// isClusterSilent reports whether only a search may select a node. The next one may belong to another cluster.
-func (s *searcher) isClusterSilent() bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return !s.clusterSilentSince.IsZero()
-}
-
-// leave selects another node after a failure, unless that is the task of a search.
-func (s *searcher) leave(failed string, tried []string) {
-	if !s.isClusterSilent() {
-		s.routes.leave(failed, tried)
-	}
 }
 
 // explain adds what the probes have seen, such as a wrong certificate, to a failure that no node has explained.
@@ -166,16 +132,9 @@ func (s *searcher) confirm(ctx context.Context, address string) (string, *failur
 		return address, notSent(address, "no answer in time")
 	}
 	if run.best.rank > rankRefused {
-		if run.best.rank == rankOtherCluster {
-			s.moveTo(run.best)
-			s.noteAnswer()
-		}
 		return run.best.address, nil
 	}
 
-	if run.hasLeftFirst {
-		address = s.routes.next(nil)
-	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.isInDoubt(address) {
@@ -211,9 +170,6 @@ func (s *searcher) check(address string) *search {
 // isInDoubt needs the mutex.
 func (s *searcher) isInDoubt(address string) bool {
 	isRecent := func(at time.Time) bool { return !at.IsZero() && time.Since(at) < doubtTime }
-	if !s.clusterSilentSince.IsZero() {
-		return true
-	}
 	return (s.running != nil || isRecent(s.timedOutAt)) && !isRecent(s.answers[address].at)
 }
 
@@ -231,28 +187,23 @@ func (s *searcher) run(run *search) {
 	ctx, cancel := context.WithTimeout(s.life, searchTimeMax(len(s.routes.all())))
 	p := &prober{searcher: s, ctx: ctx, cluster: s.routes.likelyCluster(), results: make(chan probeResult)}
 
-	began := time.Now()
 	p.launch(run.first, true)
-	if !p.endsWithin(run.headStart) || p.best.rank <= rankOtherCluster && s.isClusterSilent() {
+	if !p.endsWithin(run.headStart) {
 		p.probeOthers(run.first)
 	}
 	cancel()
-	s.judge(run, p, began)
+	s.noteRefusals(p)
 	p.settle()
 
-	// Only a request moves the client to another cluster.
+	// At a node of another cluster, the next attempt decides whether the client follows it.
 	if run.best = p.best; run.best.rank > rankOtherCluster {
 		s.moveTo(run.best)
 	}
 	s.finish(run, p)
 }
 
-// judge notes whether the cluster is silent, and discards a node of another cluster that comes too early.
-func (s *searcher) judge(run *search, p *prober, began time.Time) {
-	hasSilentNodes := p.inFlight > 0 || len(p.addressesWith(rankSilent)) > 0
-	if hasSilentNodes && p.best.rank == rankNotReady {
-		s.routes.avoid(p.addressesWith(rankOtherCluster))
-	}
+// noteRefusals keeps the most useful failure of a search that has found no node of the cluster.
+func (s *searcher) noteRefusals(p *prober) {
 	if p.best.rank > rankOtherCluster {
 		s.noteAnswer()
 		return
@@ -264,19 +215,6 @@ func (s *searcher) judge(run *search, p *prober, began time.Time) {
 		if result.rank == rankRefused {
 			s.refusal = moreUsefulRefusal(s.refusal, result.failure)
 		}
-	}
-	if !hasSilentNodes {
-		// After refusals, the addresses take turns again.
-		if run.hasLeftFirst = !s.clusterSilentSince.IsZero(); run.hasLeftFirst {
-			s.routes.leave(run.first, nil)
-		}
-		s.clusterSilentSince = time.Time{}
-		return
-	}
-	s.noteClusterSilence(began)
-	isEarly := s.clusterSilentSince.IsZero() || time.Since(s.clusterSilentSince) < otherClusterSilence
-	if p.best.rank == rankOtherCluster && isEarly {
-		p.best = probeResult{}
 	}
 }
 

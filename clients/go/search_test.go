@@ -27,6 +27,9 @@ const (
 	nodeStopped
 	nodeCutOff
 	nodeOfOtherCluster
+	nodeOfStandby
+	nodeOfPromotedStandby
+	nodeLosingAnswers
 	nodeWithWrongCA
 	nodeTimingOut // ready, but each request takes too long
 )
@@ -69,15 +72,35 @@ func (n *network) kindOf(address string) nodeKind {
 	return n.kinds[address]
 }
 
+func (n *network) clusterOf(address string) string {
+	switch n.kindOf(address) {
+	case nodeOfOtherCluster:
+		return "other"
+	case nodeOfStandby, nodeOfPromotedStandby:
+		return "standby"
+	default:
+		return "own"
+	}
+}
+
 func (n *network) status(address string) *statusResponse {
-	isOther := n.kindOf(address) == nodeOfOtherCluster
-	status := &statusResponse{ClusterID: fmt.Append(nil, isOther), Ready: n.kindOf(address) != nodeCutOff}
+	cluster, kind := n.clusterOf(address), n.kindOf(address)
+	status := &statusResponse{ClusterID: []byte(cluster), Ready: kind != nodeCutOff, IsStandby: kind == nodeOfStandby}
+	if cluster == "standby" {
+		status.SourceClusterID = []byte("own")
+	}
 	for _, other := range n.addresses {
-		if (n.kindOf(other) == nodeOfOtherCluster) == isOther {
+		if n.clusterOf(other) == cluster {
 			status.Members = append(status.Members, member{ClientAddress: other})
 		}
 	}
 	return status
+}
+
+func (n *network) isNamedBy(write []byte, address string) bool {
+	var ids writeIDs
+	decode(write, &ids)
+	return ids.Cluster == "" || ids.Cluster == n.clusterOf(address)
 }
 
 func (n *network) call(ctx context.Context, address string, m *method, request []byte) ([][]byte, *failure) {
@@ -97,6 +120,10 @@ func (n *network) call(ctx context.Context, address string, m *method, request [
 		return nil, notSent(address, "unknown authority")
 	case m == methodStatus:
 		return [][]byte{encode(n.status(address))}, nil
+	case m == methodWrite && !n.isNamedBy(request, address):
+		return nil, &failure{reason: "WRONG_CLUSTER", isFromNode: true, actualCluster: n.status(address).ClusterID}
+	case kind == nodeLosingAnswers:
+		return nil, broken
 	case kind == nodeCutOff:
 		return nil, named("unavailable").(*failure)
 	case kind == nodeTimingOut:
@@ -230,47 +257,7 @@ func TestSearchPrefersAReadyNodeOfItsCluster(t *testing.T) {
 	}
 }
 
-func TestOnlyARequestMovesTheClientToAnotherCluster(t *testing.T) {
-	onNetwork(t, 6, func(t *testing.T, db *Client, n *network) {
-		n.set(nodeSilent, n.addresses[:5]...)
-		n.set(nodeOfOtherCluster, "n5")
-		learnCluster(db, n)
-		time.Sleep(time.Minute)
-		equal(t, db.sender.routes.next(nil), "n0")
-		equal(t, putsWithin(t, 4*time.Second, db, n), "n5")
-	})
-}
-
-func TestOnlyALongSilenceMovesTheClientToAnotherCluster(t *testing.T) {
-	for _, first := range []nodeKind{nodeSilent, nodeStopped, nodeCutOff} {
-		for _, size := range []int{4, 30} {
-			onNetwork(t, size, func(t *testing.T, db *Client, n *network) {
-				own, other := n.addresses[:size-1], n.addresses[size-1]
-				n.set(nodeOfOtherCluster, other)
-				learnCluster(db, n)
-				silence := func() {
-					n.set(nodeSilent, own...)
-					n.set(first, "n0")
-				}
-				for range 3 {
-					db.sender.routes.moveTo("n0")
-					silence()
-					time.AfterFunc(7*time.Second, func() { n.set(nodeReady, own...) })
-					equal(t, putsWithin(t, 10*time.Second, db, n) == other, false)
-					time.Sleep(time.Minute)
-				}
-
-				silence()
-				ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
-				defer cancel()
-				must(db.Put(ctx, "k", nil))
-				equal(t, putsWithin(t, probeInterval, db, n), other)
-			})
-		}
-	}
-}
-
-func TestClientDoesNotReturnToAStandbyThatItsSearchHasPassedOver(t *testing.T) {
+func TestClientDoesNotReturnToAnEndpointOfAnotherCluster(t *testing.T) {
 	onNetwork(t, 3, func(t *testing.T, db *Client, n *network) {
 		db.sender.routes.given = n.addresses[:2]
 		n.set(nodeOfOtherCluster, "n1")

@@ -3,7 +3,6 @@
 package quorate
 
 import (
-	"bytes"
 	"context"
 	"log/slog"
 	"math/rand/v2"
@@ -153,19 +152,33 @@ func sendOnce[R any](
 		return f
 	}
 
+	var cluster []byte
 	var f *failure
 	switch {
 	case r.link != nil:
-		f = call(r.link.cluster)
+		cluster, f = r.link.cluster, call(r.link.cluster)
 	case r.pin != nil:
-		f = r.pin.try(s.routes, address, call)
+		f = r.pin.try(ctx, s, address, call)
+	case r.write != nil && len(r.write.cluster) > 0:
+		cluster, f = s.attemptIn(ctx, address, r.write.cluster, true, call)
 	default:
-		f = call(s.routes.clusterAt(address))
-	}
-	if f != nil {
-		return nil, f
+		cluster, f = s.attemptIn(ctx, address, s.routes.identity().id, false, call)
 	}
 
+	var responses []R
+	if f == nil {
+		responses, f = decodeAll(address, messages, isComplete)
+	}
+	if f != nil && f.mayBeApplied && r.write != nil {
+		// The first request of a client names no cluster, but its connection has asked for the status.
+		if r.write.cluster = cluster; len(cluster) == 0 {
+			r.write.cluster = s.routes.identity().id
+		}
+	}
+	return responses, f
+}
+
+func decodeAll[R any](address string, messages [][]byte, isComplete func(*R) bool) ([]R, *failure) {
 	responses := make([]R, len(messages))
 	for i, message := range messages {
 		if decode(message, &responses[i]) != nil || isComplete != nil && !isComplete(&responses[i]) {
@@ -225,7 +238,7 @@ func (s *sender) repeat(ctx context.Context, lane permits, limit time.Duration, 
 			return nil
 		}
 
-		if f = s.routes.interpret(address, f); !f.canRetry {
+		if !f.canRetry {
 			return f
 		}
 		s.log.Debug("attempt failed", "address", address, "reason", f.reason, "message", f.message)
@@ -236,7 +249,7 @@ func (s *sender) repeat(ctx context.Context, lane permits, limit time.Duration, 
 
 		if !f.staysAtNode() {
 			r.tried = append(r.tried, address)
-			s.searcher.leave(address, r.tried)
+			s.routes.leave(address, r.tried)
 		}
 		if f.staysAtNode() || slices.Contains(r.tried, s.routes.next(r.tried)) {
 			s.pause(ctx, f.retryAfter+doubled(backoffFirst, backoffMax, attempts, rand.Float64()))
@@ -293,9 +306,6 @@ func (s *sender) leaveLeader(ctx context.Context, r *retries, f *failure, began 
 // tryNext selects a node, makes one attempt there, and returns its address.
 func (s *sender) tryNext(ctx context.Context, r *retries, try attempt) (string, *failure) {
 	proposed := s.routes.next(r.tried)
-	if s.searcher.isClusterSilent() {
-		proposed = s.routes.next(nil)
-	}
 	address, f := s.searcher.confirm(ctx, proposed)
 	if f != nil {
 		return address, f
@@ -404,25 +414,36 @@ func (s *sender) sleep(ctx context.Context, wait time.Duration) bool {
 
 // maintainRoutes learns of new nodes, and returns to preferred ones: the others may be far away.
 func (s *sender) maintainRoutes() {
-	returnedAt := map[string]time.Time{}
+	checkedAt := map[string]time.Time{}
+	lessons := 0
 	for round := 0; s.sleep(s.life, routeCheckInterval); round++ {
 		if s.routes.isOutdated() {
 			s.learnMembers()
+			s.lookForSuccessor(lessons)
+			lessons++
 		}
 
 		current := s.routes.next(nil)
 		if preferred := s.routes.preferredTo(current); len(preferred) > 0 {
 			given := preferred[round%len(preferred)]
-			if time.Since(returnedAt[given]) < returnPause {
-				continue
-			}
-			if there := s.status(given); s.canReturn(there, given, current) {
-				s.routes.returnTo(given, current)
-				s.routes.learn(given, there)
-				returnedAt[given] = time.Now()
+			if time.Since(checkedAt[given]) >= returnPause && s.maybeReturn(given, current) {
+				checkedAt[given] = time.Now()
 			}
 		}
 	}
+}
+
+// maybeReturn uses a given address if the client may use its cluster. It reports whether a node is ready there.
+func (s *sender) maybeReturn(given, current string) bool {
+	there := s.status(given)
+	if there == nil || !there.Ready {
+		return false
+	}
+	if s.maybeFollow(s.life, given, there.ClusterID) {
+		s.routes.returnTo(given, current)
+		s.routes.learn(given, there)
+	}
+	return true
 }
 
 // learnMembers asks one node after another. Without requests, a client does not leave a node that has stopped.
@@ -439,25 +460,12 @@ func (s *sender) learnMembers() {
 			}
 			return
 		}
-		if status != nil && bytes.Equal(status.ClusterID, s.routes.likelyCluster()) {
+		if status != nil && s.maybeFollow(s.life, address, status.ClusterID) {
 			s.searcher.noteAnswer()
 			return
 		}
 		tried = append(tried, address)
 	}
-}
-
-func (s *sender) canReturn(there *statusResponse, given, current string) bool {
-	if there == nil || !there.Ready {
-		return false
-	}
-	if s.routes.mayReturnToAnyCluster(given, current) {
-		return true
-	}
-
-	// A client that has moved to a promoted standby must not return to its former source.
-	here := s.status(current)
-	return here != nil && bytes.Equal(here.ClusterID, there.ClusterID)
 }
 
 // status returns nil after any failure.
@@ -469,12 +477,14 @@ func (s *sender) status(address string) *statusResponse {
 func (s *sender) askStatus(address string) (*statusResponse, *failure) {
 	ctx, cancel := context.WithTimeout(s.life, attemptFirst)
 	defer cancel()
+	return s.statusIn(ctx, address, s.routes.clusterAt(address))
+}
 
-	responses, f := sendOnce[statusResponse](ctx, s, address, request{method: methodStatus}, nil)
-	if f != nil {
-		return nil, f
-	}
-	return &responses[0], nil
+// statusIn takes the expected cluster, or nil.
+func (s *sender) statusIn(ctx context.Context, address string, cluster []byte) (*statusResponse, *failure) {
+	messages, f := s.transport.call(ctx, address, methodStatus, withCluster(nil, methodStatus, cluster))
+	result := statusResult(address, messages, f)
+	return result.status, result.failure
 }
 
 // doubled returns the pause after so many failures. The jitter takes up to half of it, so that clients spread.

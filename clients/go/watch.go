@@ -39,9 +39,9 @@ type watchCall struct {
 var errWatchClosed = errors.New("the watch is closed")
 
 // Watch follows the changes of keys until the context ends or the watch is closed. It returns when no later
-// change can be missed, or with an error after Config.Timeout. It takes [Current] and [After].
+// change can be missed, or with an error after Config.Timeout. It takes [Current], [After] and [InCluster].
 func (c *Client) Watch(ctx context.Context, keys Range, opts ...Option) (*Watch, error) {
-	o, err := parseOptions("Watch", "", optionCurrent|optionAfter, opts)
+	o, err := parseOptions("Watch", "", optionCurrent|optionAfter|optionCluster, opts)
 	if err = cmp.Or(c.err, keys.check(), err); err != nil {
 		return nil, err
 	}
@@ -58,7 +58,7 @@ func (c *Client) Watch(ctx context.Context, keys Range, opts ...Option) (*Watch,
 		}
 	}
 
-	w := &Watch{client: c, keys: keys.keys, position: start}
+	w := &Watch{client: c, keys: keys.keys, position: start, pin: clusterPin{o.cluster}}
 	w.ctx, w.cancel = context.WithCancelCause(ctx)
 	if f := w.connect(); f != nil {
 		w.Close()
@@ -126,12 +126,14 @@ func (w *Watch) receive() *failure {
 		return nil
 	}
 
-	routes := w.client.sender.routes
+	if f.reason == "WRONG_CLUSTER" {
+		f = otherClusterAt(w.call.address)
+	}
 	if w.call.isAbandoned.Load() {
 		f = noAnswer(w.call.address, "the client has moved to another cluster")
-	} else if f = routes.interpret(w.call.address, f); f.canRetry && !f.staysAtNode() && w.ctx.Err() == nil {
+	} else if f.canRetry && !f.staysAtNode() && w.ctx.Err() == nil {
 		w.client.sender.searcher.noteFailure(w.call.address, f, time.Now(), false)
-		w.client.sender.searcher.leave(w.call.address, nil)
+		w.client.sender.routes.leave(w.call.address, nil)
 	}
 	w.call.cancel()
 	w.call = nil
@@ -177,9 +179,9 @@ func (w *Watch) connect() *failure {
 
 	return s.repeat(ctx, s.watches, attemptFirst, func(attempt context.Context, address string) *failure {
 		open := func(cluster []byte) *failure { return w.open(attempt, address, cluster) }
-		f := w.pin.try(s.routes, address, open)
+		f := w.pin.try(attempt, s, address, open)
 		if f != nil && w.position.maybeStartOver(f) {
-			f = w.pin.try(s.routes, address, open)
+			f = w.pin.try(attempt, s, address, open)
 		}
 		return f
 	}, nil)
@@ -190,7 +192,6 @@ func (w *Watch) open(attempt context.Context, address string, cluster []byte) *f
 	ctx, cancel := context.WithCancel(w.ctx)
 	defer context.AfterFunc(attempt, cancel)()
 
-	learnedBefore := w.client.sender.routes.likelyCluster()
 	receive, f := w.client.sender.transport.watch(ctx, address, withCluster(w.request(), methodWatch, cluster))
 	call := &watchCall{address: address, receive: receive, cancel: cancel}
 	var first []watchResponse
@@ -207,9 +208,9 @@ func (w *Watch) open(attempt context.Context, address string, cluster []byte) *f
 		return f
 	}
 
-	go call.abandonAfterMove(ctx, w.client.sender, cluster, learnedBefore)
+	go call.abandonAfterMove(ctx, w.client.sender, cluster)
 	w.call = call
-	w.position.beginCall()
+	w.position.beginCall(cluster)
 	for _, response := range first {
 		w.position.accept(response)
 	}
@@ -236,9 +237,9 @@ func (c *watchCall) next() (response watchResponse, f *failure) {
 
 // abandonAfterMove ends the call when the client has moved to another cluster. The former source of a promoted
 // standby would keep it open, without any changes.
-func (c *watchCall) abandonAfterMove(ctx context.Context, s *sender, cluster, learnedBefore []byte) {
+func (c *watchCall) abandonAfterMove(ctx context.Context, s *sender, cluster []byte) {
 	for s.sleep(ctx, routeCheckInterval) {
-		if s.routes.hasLeft(c.address, cluster, learnedBefore) {
+		if s.routes.hasLeft(cluster) {
 			c.isAbandoned.Store(true)
 			c.cancel()
 		}

@@ -119,7 +119,7 @@ type preparedWrite struct {
 	conditions []condition // that of the lock first, and those of bounds last
 	additions  int
 	lock       *Lock
-	isCommit   bool // of a transaction
+	readChecks int // so many of the first conditions say that a transaction has read current values
 }
 
 func (c *Client) prepare(ops []Op, conditions []Condition, lock *Lock) (*preparedWrite, error) {
@@ -203,11 +203,11 @@ func (w *preparedWrite) refusal(failed *writeResponseConditionFailed) error {
 	if w.lock != nil && failed.Condition == 0 {
 		return w.lock.lose()
 	}
+	if int(failed.Condition) < w.readChecks {
+		return conflict(&condition)
+	}
 	if condition.isBound() {
 		return outOfBounds(condition.Key, failed.Actual)
-	}
-	if w.isCommit {
-		return conflict(&condition)
 	}
 
 	err := newError(ErrConditionFailed, "CONDITION_FAILED", "%s is not as expected; nothing was changed", condition.subject())
