@@ -17,7 +17,7 @@ from quorate.errors import (
     Unavailable,
     UnknownOutcome,
 )
-from quorate.types import Delete, Entry, Event, History, Page, Put, Reset, Resolved, Written
+from quorate.types import Cursor, Delete, Entry, Event, History, Page, Put, Reset, Resolved, Written
 
 __version__ = "0.10.0"
 
@@ -25,6 +25,7 @@ __all__ = [
     "Client",
     "ConditionFailed",
     "Conflict",
+    "Cursor",
     "Delete",
     "Denied",
     "Entry",

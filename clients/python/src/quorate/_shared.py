@@ -60,8 +60,8 @@ class BaseTransaction(Generic[D]):
         key: Data,
         amount: int,
         *,
-        at_least: int | None = None,
-        at_most: int | None = None,
+        at_least: int = arguments.OMITTED,
+        at_most: int = arguments.OMITTED,
         ttl: Time | None = None,
     ) -> None:
         """Adds to a number at the end of the transaction. This causes no conflict unless the key is read.
@@ -100,8 +100,8 @@ class BaseLock(Generic[D]):
             raise arguments.invalid("lock", "it was already taken once; call lock() again")
 
 
-def lease_of(holding: BaseLock[Any] | None) -> Lease | None:
-    return None if holding is None else holding._taken()
+def lease_of(holding: BaseLock[Any]) -> Lease | None:
+    return holding._taken() if arguments.has_condition("holding", holding) else None
 
 
 def undoing_on_error(args: tuple[Any, ...]) -> AbstractContextManager[None]:

@@ -52,6 +52,7 @@ from quorate.errors import (
 from quorate.types import (
     Conditions,
     Consistency,
+    Cursor,
     Data,
     Delete,
     Direct,
@@ -74,6 +75,7 @@ __all__ = [
     "Client",
     "ConditionFailed",
     "Conflict",
+    "Cursor",
     "Delete",
     "Denied",
     "Entry",
@@ -218,7 +220,7 @@ class Client(BaseClient[Driver]):
         *,
         ttl: Time | None = None,
         request_id: UUID | str | None = None,
-        holding: Lock | None = None,
+        holding: Lock = arguments.OMITTED,
         **conditions: Unpack[Conditions],
     ) -> int:
         """Stores a value and returns its version. With `ttl`, the key is deleted after that time."""
@@ -238,7 +240,7 @@ class Client(BaseClient[Driver]):
         key: Data,
         *,
         request_id: UUID | str | None = None,
-        holding: Lock | None = None,
+        holding: Lock = arguments.OMITTED,
         **conditions: Unpack[Conditions],
     ) -> bool:
         """Deletes a key and returns whether it existed."""
@@ -250,11 +252,11 @@ class Client(BaseClient[Driver]):
         key: Data,
         amount: int,
         *,
-        at_least: int | None = None,
-        at_most: int | None = None,
+        at_least: int = arguments.OMITTED,
+        at_most: int = arguments.OMITTED,
         ttl: Time | None = None,
         request_id: UUID | str | None = None,
-        holding: Lock | None = None,
+        holding: Lock = arguments.OMITTED,
         **conditions: Unpack[Conditions],
     ) -> int:
         """Adds to a number and returns the sum. An absent key counts as 0. Only a new counter gets `ttl`.
@@ -279,7 +281,7 @@ class Client(BaseClient[Driver]):
         *,
         conditions: Iterable[ops.Condition] = (),
         request_id: UUID | str | None = None,
-        holding: Lock | None = None,
+        holding: Lock = arguments.OMITTED,
     ) -> Written:
         """Applies operations of `quorate.ops` together, if all conditions hold and `holding` is held."""
         steps = self._keys.write(list(operations), list(conditions), request_id, lease_of(holding))
@@ -298,13 +300,17 @@ class Client(BaseClient[Driver]):
 
     @overload
     async def transact(
-        self, function: Callable[[Transaction], Awaitable[T]], *, holding: Lock | None = None
+        self, function: Callable[[Transaction], Awaitable[T]], *, holding: Lock = arguments.OMITTED
     ) -> T: ...
 
     @overload
-    async def transact(self, function: Callable[[Transaction], T], *, holding: Lock | None = None) -> T: ...
+    async def transact(
+        self, function: Callable[[Transaction], T], *, holding: Lock = arguments.OMITTED
+    ) -> T: ...
 
-    async def transact(self, function: Callable[[Transaction], Any], *, holding: Lock | None = None) -> Any:
+    async def transact(
+        self, function: Callable[[Transaction], Any], *, holding: Lock = arguments.OMITTED
+    ) -> Any:
         """Runs a function, applies its changes together, and returns its result.
 
         If a key that the function has read changes meanwhile, the function runs again. So it must have no
@@ -323,10 +329,14 @@ class Client(BaseClient[Driver]):
         end: Data | None = None,
         current: bool = False,
         after: int | None = None,
+        cluster: UUID | str | None = None,
     ) -> Watch:
-        """Follows the changes of keys: from now on, beginning with the current keys, or after a cursor."""
+        """Follows the changes of keys: from now on, beginning with the current keys, or after a cursor.
+
+        A cursor of another cluster is a loss of history. For one that was saved as a number, pass `cluster`.
+        """
         span = watched_range(key, prefix, start, end)
-        return Watch(self._driver, Watcher(self._keys, span, Position(current, after)))
+        return Watch(self._driver, Watcher(self._keys, span, Position(current, after, cluster)))
 
     def lock(self, key: Data, *, ttl: Time = 10, wait: Time | None = None) -> Lock:
         """A lock for `async with`, which waits up to `wait` for it; by default without a limit."""

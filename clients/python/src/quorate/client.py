@@ -68,7 +68,7 @@ def connect(
     Args:
         endpoints: Nodes as `HOST:PORT,HOST:PORT`. Default: `QUORATE_ENDPOINTS`, or `127.0.0.1:7400`.
         timeout: The time limit of each request with all its retries. `None`: no limit.
-        cluster: The id that `quorate status` prints. Nodes of other clusters refuse the requests.
+        cluster: The id that `quorate status` prints. The client then follows no other cluster.
         tls_dir: A directory with `ca.crt`, and maybe `tls.crt` and `tls.key`. Default: `QUORATE_TLS_DIR`.
         tls_name: The DNS name of the nodes' certificates. Default: `QUORATE_TLS_NAME`, or `node.quorate`.
         token: The token of a user. Default: `QUORATE_ACCESS_TOKEN`.
@@ -173,7 +173,7 @@ class Client(BaseClient[Driver]):
         *,
         ttl: Time | None = None,
         request_id: UUID | str | None = None,
-        holding: Lock | None = None,
+        holding: Lock = arguments.OMITTED,
         **conditions: Unpack[Conditions],
     ) -> int:
         """Stores a value and returns its version. With `ttl`, the key is deleted after that time."""
@@ -193,7 +193,7 @@ class Client(BaseClient[Driver]):
         key: Data,
         *,
         request_id: UUID | str | None = None,
-        holding: Lock | None = None,
+        holding: Lock = arguments.OMITTED,
         **conditions: Unpack[Conditions],
     ) -> bool:
         """Deletes a key and returns whether it existed."""
@@ -205,11 +205,11 @@ class Client(BaseClient[Driver]):
         key: Data,
         amount: int,
         *,
-        at_least: int | None = None,
-        at_most: int | None = None,
+        at_least: int = arguments.OMITTED,
+        at_most: int = arguments.OMITTED,
         ttl: Time | None = None,
         request_id: UUID | str | None = None,
-        holding: Lock | None = None,
+        holding: Lock = arguments.OMITTED,
         **conditions: Unpack[Conditions],
     ) -> int:
         """Adds to a number and returns the sum. An absent key counts as 0. Only a new counter gets `ttl`.
@@ -234,7 +234,7 @@ class Client(BaseClient[Driver]):
         *,
         conditions: Iterable[ops.Condition] = (),
         request_id: UUID | str | None = None,
-        holding: Lock | None = None,
+        holding: Lock = arguments.OMITTED,
     ) -> Written:
         """Applies operations of `quorate.ops` together, if all conditions hold and `holding` is held."""
         steps = self._keys.write(list(operations), list(conditions), request_id, lease_of(holding))
@@ -251,7 +251,7 @@ class Client(BaseClient[Driver]):
         """Deletes keys in several writes and returns their number. To delete every key, pass `all=True`."""
         return self._driver.run(self._keys.delete_range(arguments.key_range(prefix, start, end), all))
 
-    def transact(self, function: Callable[[Transaction], T], *, holding: Lock | None = None) -> T:
+    def transact(self, function: Callable[[Transaction], T], *, holding: Lock = arguments.OMITTED) -> T:
         """Runs a function, applies its changes together, and returns its result.
 
         If a key that the function has read changes meanwhile, the function runs again. So it must have no
@@ -270,10 +270,14 @@ class Client(BaseClient[Driver]):
         end: Data | None = None,
         current: bool = False,
         after: int | None = None,
+        cluster: UUID | str | None = None,
     ) -> Watch:
-        """Follows the changes of keys: from now on, beginning with the current keys, or after a cursor."""
+        """Follows the changes of keys: from now on, beginning with the current keys, or after a cursor.
+
+        A cursor of another cluster is a loss of history. For one that was saved as a number, pass `cluster`.
+        """
         span = watched_range(key, prefix, start, end)
-        return Watch(self._driver, Watcher(self._keys, span, Position(current, after)))
+        return Watch(self._driver, Watcher(self._keys, span, Position(current, after, cluster)))
 
     def lock(self, key: Data, *, ttl: Time = 10, wait: Time | None = None) -> Lock:
         """A lock for a `with` statement, which waits up to `wait` for it; by default without a limit."""

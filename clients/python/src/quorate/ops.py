@@ -54,8 +54,8 @@ def add(
     amount: int,
     *,
     ttl: Time | None = None,
-    at_least: int | None = None,
-    at_most: int | None = None,
+    at_least: int = arguments.OMITTED,
+    at_most: int = arguments.OMITTED,
 ) -> Operation | BoundedAdd: ...
 
 
@@ -64,8 +64,8 @@ def add(
     amount: int,
     *,
     ttl: Time | None = None,
-    at_least: int | None = None,
-    at_most: int | None = None,
+    at_least: int = arguments.OMITTED,
+    at_most: int = arguments.OMITTED,
 ) -> Operation | BoundedAdd:
     """Adds to a number in decimal text. An absent key counts as 0. Only a new counter gets `ttl`.
 

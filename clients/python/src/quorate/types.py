@@ -36,9 +36,9 @@ class Consistency(TypedDict, total=False):
 class Conditions(TypedDict, total=False):
     """What a write requires of its key. Otherwise it raises `ConditionFailed`."""
 
-    if_version: int | None
-    """The key has this version. 0 means that it is absent. `None` sets no condition, and causes a warning."""
-    if_value: Data | None
+    if_version: int
+    """The key has this version. 0 means that it is absent."""
+    if_value: Data
     if_absent: bool
     if_present: bool
 
@@ -108,11 +108,25 @@ class Delete:
     version: int
 
 
+class Cursor(int):
+    """A timestamp that knows its cluster. If you save it as a number, save `cluster` too."""
+
+    cluster: str
+
+    def __new__(cls, timestamp: int, cluster: str) -> "Cursor":
+        cursor = super().__new__(cls, timestamp)
+        cursor.cluster = cluster
+        return cursor
+
+    def __reduce__(self) -> tuple[type["Cursor"], tuple[int, str]]:
+        return Cursor, (int(self), self.cluster)
+
+
 @dataclass(frozen=True, slots=True)
 class Resolved:
     """Event of a watch: all changes up to `cursor` were delivered. A later watch can continue after it."""
 
-    cursor: int
+    cursor: Cursor
 
 
 @dataclass(frozen=True, slots=True)

@@ -66,14 +66,18 @@ class Facade:
             raise StopIteration
         return item
 
-    def write(self, *args, holding=None, **kwargs):
-        return self.loop.call(self.inner.write, *args, holding=holding and holding.inner, **kwargs)
+    def write(self, *args, **kwargs):
+        return self.loop.call(self.inner.write, *args, **_with_inner_lock(kwargs))
 
-    def transact(self, function, holding=None):
+    def transact(self, function, **kwargs):
         def in_thread(txn):
             return asyncio.to_thread(function, Facade(self.loop, txn))
 
-        return self.loop.call(self.inner.transact, in_thread, holding=holding and holding.inner)
+        return self.loop.call(self.inner.transact, in_thread, **_with_inner_lock(kwargs))
+
+
+def _with_inner_lock(kwargs):
+    return {name: given.inner if name == "holding" else given for name, given in kwargs.items()}
 
 
 def connect(kind, loop, endpoints, **options):

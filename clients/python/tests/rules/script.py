@@ -138,7 +138,7 @@ class Script:
     def __init__(self, *answers, otherwise=None, nodes="abc", members=None, down="", cluster=b""):
         self.answers, self.otherwise = deque(answers), otherwise
         self.members, self.down, self.paused = members or nodes, down, ""
-        self.not_ready = self.full = self.standbys = ""
+        self.not_ready = self.full = self.standbys = self.promoted = ""
         self.latency = 0
         """The time of a health check, a status and the read of a probe."""
         self.clusters = {}
@@ -201,6 +201,8 @@ class Script:
             case Call(request=kv_pb2.BatchGetRequest(delay_id=delay_id)) if delay_id:
                 self.ended_delays.append(delay_id)
                 return self.delay_answer
+            case Call(address, request=request) if self._is_refused(address, request.cluster_id):
+                return refusal("wrong_cluster", actual=self.clusters.get(address, CLUSTER))
             case Call(timeout=timeout):
                 self.calls.append(effect)
                 return self.answer(timeout) or failures.no_answer(effect.address, "deadline exceeded")
@@ -238,9 +240,17 @@ class Script:
         if call.method is GET and address in self.full:
             return refusal("overloaded", 100)
         if call.method is GET:
-            return found() if call.request.key and address in self.standbys else kv_pb2.GetResponse()
+            return kv_pb2.GetResponse()
         members = [Member(client_address=each) for each in self.members]
-        return StatusResponse(cluster_id=self.clusters.get(address, CLUSTER), members=members, ready=is_ready)
+        status = StatusResponse(
+            cluster_id=self.clusters.get(address, CLUSTER), members=members, ready=is_ready
+        )
+        status.is_standby = address in self.standbys
+        status.source_cluster_id = CLUSTER if address in self.standbys + self.promoted else b""
+        return status
+
+    def _is_refused(self, address, cluster):
+        return bool(self.clusters) and cluster not in (b"", self.clusters.get(address, CLUSTER))
 
     def answer(self, timeout):
         answer = self.answers.popleft() if self.answers else self.otherwise

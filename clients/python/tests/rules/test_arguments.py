@@ -81,14 +81,12 @@ def test_misspelt_argument_of_a_scan_is_named_without_an_internal_function(close
         closed.scan(prefx="a")
 
 
-@pytest.mark.parametrize("name", ["if_version", "if_value"])
-def test_none_as_a_condition_is_warned_of_at_the_line_of_the_caller(closed, name):
-    with (
-        pytest.warns(FutureWarning, match="if_version=0 or if_absent") as caught,
-        pytest.raises(quorate.Invalid),
-    ):
-        closed.put("k", "v", **{name: None})
-    assert [each.filename for each in caught] == [__file__]
+@pytest.mark.parametrize(
+    "name", ["if_version", "if_value", "if_absent", "if_present", "holding", "at_least", "at_most"]
+)
+def test_none_as_a_condition_is_refused(closed, name):
+    with pytest.raises(TypeError, match=f"^{name} must not be None; for no condition, omit"):
+        closed.add("k", 1, **{name: None})
 
 
 def test_transaction_can_be_a_method_and_with_asyncio_a_plain_function(closed):

@@ -49,11 +49,17 @@ def test_bound_that_every_number_keeps_is_clamped():
 
 
 @pytest.mark.parametrize(
-    ("amount", "lower", "upper"), [(LOWEST, 0, None), (1, None, LOWEST), (0, 2, 1), (9, 2**63, None)]
+    ("amount", "bounds"),
+    [
+        (LOWEST, {"at_least": 0}),
+        (1, {"at_most": LOWEST}),
+        (0, {"at_least": 2, "at_most": 1}),
+        (9, {"at_least": 2**63}),
+    ],
 )
-def test_bound_that_no_number_keeps_is_invalid(amount, lower, upper):
+def test_bound_that_no_number_keeps_is_invalid(amount, bounds):
     with pytest.raises(quorate.Invalid, match="invalid at_"):
-        ops.add("a", amount, at_least=lower, at_most=upper)
+        ops.add("a", amount, **bounds)
 
 
 def test_refusal_of_an_earlier_release_says_to_upgrade():

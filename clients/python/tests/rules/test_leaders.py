@@ -11,6 +11,7 @@ from quorate._rules import failures, leaders, shard_map
 from quorate._rules.effects import BATCH_GET, GET, LIST_KEYSPACES, LOCATE, STATUS, Call
 from quorate._rules.keys import read_mode
 from quorate._rules.layouts import siphash
+from quorate._rules.routes import Identity
 from quorate._rules.sender import Lane
 from quorate._rules.settings import settings_of
 from quorate.v1 import admin_pb2, kv_pb2, placement_pb2
@@ -305,7 +306,8 @@ def test_routes_end_when_the_own_address_leads_to_another_cluster():
 
 
 def test_routes_end_when_the_client_has_learned_of_another_cluster(busy):
-    busy.keys.sender.routes.learned_cluster = OTHER_CLUSTER
+    busy.clusters = dict.fromkeys("abcd", OTHER_CLUSTER)
+    busy.keys.sender.routes.own = Identity(OTHER_CLUSTER)
     assert busy.put("h") == "a"
     busy.tick()
     assert busy.connected == set()

@@ -163,11 +163,11 @@ def test_success_of_the_retrying_request_releases_all_others():
     assert [request.advance() for request in (first, *others)] == [1, 1, 1]
 
 
-def test_learned_addresses_get_the_cluster_id_and_another_cluster_is_skipped():
-    script = Script(BROKEN, refusal("wrong_cluster"), found(), nodes="a", members="abc")
+def test_requests_get_the_cluster_id_and_another_cluster_is_skipped():
+    script = Script(BROKEN, RESTORED, found(), nodes="a", members="abc")
     get(script)
     assert script.addresses == "abc"
-    assert [request.cluster_id for request in script.requests] == [b"", CLUSTER, CLUSTER]
+    assert [request.cluster_id for request in script.requests] == [CLUSTER] * 3
 
 
 def test_required_cluster_id_is_sent_to_given_addresses():
@@ -211,17 +211,17 @@ def test_client_returns_to_a_given_endpoint_that_is_ready_and_then_to_the_first(
 
 def test_client_does_not_return_from_a_promoted_standby_to_its_source():
     script = Script(BROKEN, otherwise=found(), nodes="ab")
-    script.clusters = {"b": OTHER_CLUSTER}
+    script.clusters, script.promoted = {"b": OTHER_CLUSTER}, "b"
     assert addresses_in(script, 60) == "a" + "b" * 60
 
 
 def test_scan_does_not_continue_in_another_cluster():
-    script = Script([ScanResponse(resume={"start": b"m"})], RESTORED)
+    script = Script([ScanResponse(resume={"start": b"m"})])
     scan = Scan(script.keys, KeyRange(), LINEARIZABLE, None, reverse=False, keys_only=False)
     script.run(scan.next_page())
+    script.clusters = dict.fromkeys("abc", OTHER_CLUSTER)
     with pytest.raises(quorate.HistoryLost):
         script.run(scan.next_page())
-    assert [request.cluster_id for request in script.requests] == [CLUSTER] * 2
 
 
 @pytest.mark.parametrize(("timeout", "delay"), [(10, 0.25), (0.2, 0.02)])

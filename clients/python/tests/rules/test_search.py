@@ -72,49 +72,18 @@ def test_node_that_only_answers_is_used_if_no_other_is_ready(flaw):
         script = connected(found(), nodes="abcdefgh")
         script.paused, script.down = paused, "bcdef" if "h" in paused else ""
         setattr(script, flaw, dict.fromkeys("bcdefg", OTHER_CLUSTER))
+        script.promoted = "g" if flaw == "clusters" else ""
         get(script)
         assert script.addresses == used
-        assert script.time <= (11 if (flaw, used) == ("clusters", "g") else 4.25)
+        assert script.time <= 4.25
 
 
-@pytest.mark.parametrize("nodes", ["abcz", FIFTEEN + "z"])
-@pytest.mark.parametrize("down", ["", "a"])
-def test_only_a_long_silence_moves_the_client_to_another_cluster(nodes, down):
-    script = connected(otherwise=found(), nodes=nodes, members=nodes[:-1])
-    script.clusters, script.down = {"z": OTHER_CLUSTER}, down
-    for _ in range(3):
-        script.paused = nodes[:-1]
-        with pytest.raises(quorate.Unavailable):
-            script.run(script.keys.with_timeout(9).get("k"))
-        script.paused = ""
-        get(script)
-        script.time += 60
-    assert "z" not in script.addresses
-
-    script.paused, began = nodes[:-1], script.time
-    script.run(script.keys.with_timeout(13).get("k"))
-    assert script.addresses[-1] == "z"
-    assert script.time - began >= 10
-
-
-def test_refusal_after_a_silence_leads_to_the_nodes_that_were_silent_before_another_cluster():
-    script = connected(otherwise=found(), nodes="abcz", members="abc")
-    script.clusters, script.paused = {"z": OTHER_CLUSTER}, "abc"
-    with pytest.raises(quorate.Unavailable):
-        script.run(script.keys.with_timeout(5).get("k"))
-    script.paused = ""
-    get(script)
-    script.down = script.addresses
-    get(script)
-    assert "z" not in script.addresses
-
-
-def test_node_without_a_majority_does_not_keep_the_client_from_another_cluster():
+def test_node_without_a_majority_does_not_keep_the_client_from_a_promoted_standby():
     script = connected(nodes="abcz", members="abc")
     script.clusters, script.paused, script.not_ready = {"z": OTHER_CLUSTER}, "bc", "a"
+    script.promoted = "z"
     script.answer = lambda _: found() if script.addresses[-1] == "z" else NO_LEADER
-    script.run(script.keys.with_timeout(20).get("k"))
-    assert script.time >= 11
+    get(script)
 
 
 def test_client_does_not_return_to_a_standby_that_its_search_has_passed_over():

@@ -1,5 +1,8 @@
 """Conditions, repeated runs and results of transactions."""
 
+import contextvars
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 import quorate
@@ -219,3 +222,31 @@ def test_transaction_cannot_be_used_after_its_function():
     txn = run(Script(), lambda txn, _: txn)
     with pytest.raises(quorate.Invalid, match="already returned"):
         txn.put("a", "lost", None)
+
+
+@pytest.mark.parametrize("worker", ["pool", "late task"])
+def test_change_that_a_failed_function_has_made_elsewhere_is_not_committed(worker):
+    def function(txn, _):
+        with pytest.raises(LookupError), txn.joined(), ThreadPoolExecutor() as pool:
+            context = contextvars.copy_context()
+            if worker == "pool":
+                pool.submit(txn.put, "k", "v", None).result()
+            raise LookupError
+        if worker == "late task":
+            context.run(txn.put, "k", "v", None)
+
+    with pytest.raises(quorate.Invalid, match="cannot be undone"):
+        run(Script(), function)
+
+
+def test_counter_whose_time_has_ended_is_deleted_and_the_function_runs_again():
+    def count(txn, read):
+        txn.add("hits", 1, ttl=60)
+        return read("hits")
+
+    ended = BatchGetResponse(items=[{"found": {"value": b"5", "version": 7, "ttl_s": 1}}])
+    script = Script(ended, condition_failed(1), done(), batch(0), done())
+    assert run(script, count) == [b"1"]
+    _, commit, deletion, *_ = script.requests
+    assert commit.conditions[1].at_least == 5
+    assert (*deletion.conditions, *deletion.operations) == (ops.has_version("hits", 7), ops.delete("hits"))

@@ -1,5 +1,7 @@
 """Watches that continue across streams."""
 
+import pickle
+
 import pytest
 
 import quorate
@@ -94,10 +96,23 @@ def test_other_watch_raises_history_lost(answers, after):
 
 
 def test_watch_with_current_keys_begins_again_in_another_cluster():
-    script = Script(changes(resolved=5), BROKEN, RESTORED, RESTORED, changes(resolved=9))
-    assert events(script, current=True) == [Resolved(5), Reset(), Resolved(9)]
-    assert starts(script) == ["current", 5, "current", "current"]
-    assert [opened.request.cluster_id for opened in script.opens] == [*[CLUSTER] * 3, OTHER_CLUSTER]
+    script = Script(changes(resolved=5), BROKEN, RESTORED, changes(resolved=9))
+    watcher = Watcher(script.keys, KeyRange(), Position(True, None))
+    assert script.run(watcher.next_event()).cursor.cluster == CLUSTER.hex()
+
+    script.clusters = dict.fromkeys("abc", OTHER_CLUSTER)
+    assert script.run(watcher.next_event()) == Reset()
+    assert script.run(watcher.next_event()).cursor.cluster == OTHER_CLUSTER.hex()
+    assert [opened.request.cluster_id for opened in script.opens] == [CLUSTER, CLUSTER, OTHER_CLUSTER]
+
+
+def test_saved_cursor_names_its_cluster():
+    cursor = pickle.loads(pickle.dumps(quorate.Cursor(5, OTHER_CLUSTER.hex())))
+    for position in (Position(False, cursor), Position(False, int(cursor), cursor.cluster)):
+        script = Script(refusal("wrong_cluster", actual=CLUSTER))
+        with pytest.raises(quorate.HistoryLost):
+            script.run(Watcher(script.keys, KeyRange(), position).open())
+        assert script.opens[0].request.cluster_id == OTHER_CLUSTER
 
 
 def test_other_watch_keeps_its_cluster_when_the_client_has_learned_another():

@@ -21,6 +21,16 @@ def invalid(name: str, reason: str) -> Invalid:
     return Invalid(f"invalid {name}: {reason}; nothing was changed")
 
 
+def has_condition(name: str, given: object) -> bool:
+    """Whether the argument of a condition was given. `None` comes from a mistake, such as an absent entry."""
+    if given is None:
+        advice = (
+            "; to require an absent key, pass if_absent=True" if name in ("if_version", "if_value") else ""
+        )
+        raise TypeError(f"{name} must not be None; for no condition, omit the argument{advice}")
+    return given is not OMITTED
+
+
 def data(name: str, given: Data) -> bytes:
     if isinstance(given, str):
         return given.encode()

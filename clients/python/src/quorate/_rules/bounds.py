@@ -39,12 +39,12 @@ class Bounds:
         return lower + upper
 
 
-def bounds_of(at_least: int | None, at_most: int | None) -> Bounds | None:
+def bounds_of(at_least: int, at_most: int) -> Bounds | None:
     """Checks the arguments of an addition. `None`: it has no bound."""
-    if at_least is None and at_most is None:
+    lower = arguments.number("at_least", at_least) if arguments.has_condition("at_least", at_least) else None
+    upper = arguments.number("at_most", at_most) if arguments.has_condition("at_most", at_most) else None
+    if lower is None and upper is None:
         return None
-    lower = None if at_least is None else arguments.number("at_least", at_least)
-    upper = None if at_most is None else arguments.number("at_most", at_most)
     if lower is not None and upper is not None and lower > upper:
         raise arguments.invalid("at_least", f"must not be above at_most, but {lower} is above {upper}")
     return Bounds(lower, upper)

@@ -59,6 +59,8 @@ class Failure:
     """That of a node that has answered `WRONG_CLUSTER`."""
     is_silence: bool = False
     """Whether nothing at all has come back, as from a paused node or an address that drops packets."""
+    is_cluster_replaced: bool = False
+    """Whether the request belongs to a cluster that the client has left."""
     leader: str = ""
     """The address of a direct attempt. Such a failure says nothing about the client's own node."""
 
@@ -96,6 +98,16 @@ def no_answer(address: str, text: str) -> Failure:
         "UNAVAILABLE", f"{address}: {text}", RETRY_SOON, may_be_applied=True, is_from_node=False
     )
     return replace(failure, is_silence=True) if _SILENT_CONNECTION.search(text) else failure
+
+
+def other_cluster_at(address: str) -> Failure:
+    return Failure("UNAVAILABLE", f"{address}: a node of another cluster responds there", RETRY_SOON)
+
+
+def cluster_replaced(address: str) -> Failure:
+    """A loss of history."""
+    message = f"{address} belongs to another cluster now, as after a restore"
+    return Failure("INVALID", message, subject="after", is_cluster_replaced=True)
 
 
 def of_status(address: str, text: str, trailer: bytes) -> Failure:

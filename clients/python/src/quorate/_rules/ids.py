@@ -4,6 +4,7 @@ A shard recognizes late repetitions by the time in the id. So ids have the time 
 """
 
 from uuid import UUID
+from weakref import WeakKeyDictionary
 
 from quorate._rules.effects import Environment
 from quorate._rules.failures import Failure
@@ -33,6 +34,8 @@ class RequestIds:
         self._environment = environment
         self._offset_ms = 0
         self._randoms: tuple[object, list[bytes]] = None, []
+        self.clusters: WeakKeyDictionary[UUID, bytes] = WeakKeyDictionary()
+        """Those that may have applied a write. No other one would recognize its id."""
 
     def new(self) -> UUID:
         wall_ms = self._environment.wall_ms()
@@ -70,6 +73,11 @@ class PendingWrite:
         # The caller may have sent its id before.
         self._is_uncertain = given is not None
         self._refused_times = 0
+        self.cluster = b"" if given is None else ids.clusters.get(given, b"")
+        """The only one in which the write may be repeated."""
+
+    def bind(self, cluster: bytes) -> None:
+        self.cluster = self._ids.clusters[self.id] = cluster
 
     def maybe_replace_id(self, failure: Failure) -> bool:
         """Records an attempt that was sent. Returns whether the write has a new id with a better time."""
@@ -88,9 +96,9 @@ class PendingWrite:
         if not self._is_uncertain or _covers_earlier_attempts(last):
             return last.error()
         message = f"write {self.id} may have been applied; "
-        if last.reason == "TOO_LATE_TO_KNOW":
+        if last.reason == "TOO_LATE_TO_KNOW" or last.is_cluster_replaced:
             message += f"read its keys to find out (last attempt: {last.message})"
-            return UnknownOutcome(message, self.id, last.reason)
+            return UnknownOutcome(message, self.id, "TOO_LATE_TO_KNOW")
         return UnknownOutcome(f"{message}call resolve() to find out (last attempt: {last.message})", self.id)
 
 

@@ -1,7 +1,6 @@
 """Reads and writes keys."""
 
 import threading
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -61,24 +60,16 @@ def read_mode(
 def conditions_of(
     key: Data,
     *,
-    if_version: int | None = OMITTED,
-    if_value: Data | None = OMITTED,
+    if_version: int = OMITTED,
+    if_value: Data = OMITTED,
     if_absent: bool = False,
     if_present: bool = False,
 ) -> list[Condition]:
-    """Must be called by the public method itself, so that a warning names the line of the application."""
-    for name, given in (("if_version", if_version), ("if_value", if_value)):
-        if given is None:
-            message = (
-                f"{name}=None sets no condition, so the write can replace that of another client. To require "
-                "an absent key, pass if_version=0 or if_absent=True; for no condition, omit the argument"
-            )
-            warnings.warn(message, FutureWarning, stacklevel=3)
     conditions = [
-        None if if_version is None or if_version is OMITTED else ops.has_version(key, if_version),
-        None if if_value is None or if_value is OMITTED else ops.has_value(key, if_value),
-        ops.absent(key) if if_absent else None,
-        ops.present(key) if if_present else None,
+        ops.has_version(key, if_version) if arguments.has_condition("if_version", if_version) else None,
+        ops.has_value(key, if_value) if arguments.has_condition("if_value", if_value) else None,
+        ops.absent(key) if arguments.has_condition("if_absent", if_absent) and if_absent else None,
+        ops.present(key) if arguments.has_condition("if_present", if_present) and if_present else None,
     ]
     return [condition for condition in conditions if condition is not None]
 

@@ -5,6 +5,7 @@ from typing import TypeVar
 
 from quorate._rules.effects import Steps
 from quorate._rules.failures import Failure
+from quorate._rules.following import Follower
 from quorate._rules.routes import Routes
 
 T = TypeVar("T")
@@ -20,22 +21,16 @@ class ClusterPin:
     first request names a cluster, and its success proves that id.
     """
 
-    def __init__(self, routes: Routes) -> None:
+    def __init__(self, routes: Routes, cluster: bytes = b"") -> None:
         self._routes = routes
-        self._cluster = b""
+        self._cluster = cluster
 
-    def attempt(self, address: str, send: Callable[[bytes], Steps[T | Failure]]) -> Steps[T | Failure]:
-        """Makes an attempt with the id that it passes to `send`. Another cluster causes a loss of history."""
-        cluster = self._cluster or self._routes.learned_cluster or _UNKNOWN_CLUSTER
-        outcome = yield from send(cluster)
-        actual = outcome.actual_cluster if isinstance(outcome, Failure) else b""
-        if actual and self._routes.cluster_id(address) in (b"", actual):
-            if self._cluster:
-                message = f"{address} belongs to another cluster now, as after a restore"
-                return Failure("INVALID", message, subject="after")
-            cluster = actual
-            outcome = yield from send(cluster)
-
+    def attempt(
+        self, follower: Follower, address: str, send: Callable[[bytes], Steps[T | Failure]], deadline: float
+    ) -> Steps[T | Failure]:
+        """Passes the id to `send`. If the client follows another cluster, that is a loss of history."""
+        likely = self._cluster or self._routes.learned_cluster or _UNKNOWN_CLUSTER
+        cluster, outcome = yield from follower.attempt(address, likely, bool(self._cluster), send, deadline)
         if not isinstance(outcome, Failure):
             self._cluster = cluster
         return outcome

@@ -9,7 +9,6 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from enum import IntEnum, auto
 from itertools import zip_longest
-from typing import Any
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -37,7 +36,7 @@ PROBES_AT_ONCE = 3
 PROBE_INTERVAL = 0.25
 # A standby may be closer than the nodes of its source, so they get more time than one interval.
 OTHER_CLUSTER_DELAY = 1.0
-# A ready node counts as usable if it needs longer for the read that reveals a standby or a full node.
+# A ready node counts as usable if it needs longer for the read that reveals a full node.
 READ_MAX = 0.5
 # The time of a probe doubles after a search without any answer, for a slow link.
 DOUBLINGS_MAX = 2
@@ -45,8 +44,6 @@ DOUBLINGS_MAX = 2
 SEARCH_POLL = 0.05
 # A search that makes no progress for this long has lost its thread at a fork, or its event loop.
 STALL_MAX = 2.0
-# Only a standby has this key.
-STANDBY_KEY = b"\0standby/progress"
 
 
 class Rank(IntEnum):
@@ -114,7 +111,7 @@ class Searcher:
         return None
 
     def maybe_find_ready_node(self, deadline: float) -> Steps[None]:
-        """For an idle client. Only a request may take a client to another cluster."""
+        """For an idle client."""
         now = self._environment.now()
         if len(self._routes.addresses) > 1 and self._routes.take_turn_to_search(now, now + STALL_MAX):
             yield from self._search(self._routes.current, deadline, Rank.READY)
@@ -122,7 +119,6 @@ class Searcher:
     def _search(self, origin: str, deadline: float, worst: Rank) -> Steps[Failure | None]:
         timeout = retries.attempt_time(0, min(self._failed_searches, DOUBLINGS_MAX))
         search = _Search(self._routes, self._environment, timeout)
-        self._routes.note_cluster_silence(self._environment.now())
         try:
             found = yield from search.run(origin, deadline, worst)
             if isinstance(found, Failure):
@@ -134,8 +130,7 @@ class Searcher:
         finally:
             # Not earlier: the other requests wait only while the current address counts as silent.
             for finding in search.findings:
-                is_foreign = finding.rank is Rank.OTHER_CLUSTER and finding.address != self._routes.current
-                self._routes.note_probe(finding.address, finding.is_silent, is_foreign)
+                self._routes.note_probe(finding.address, finding.is_silent)
             self._routes.end_search()
             search.close()
 
@@ -171,7 +166,7 @@ class _Search:
                 self._jobs.remove(job)
                 self._note(job.result())
 
-        if self._best.rank > worst or self._is_too_early():
+        if self._best.rank > worst:
             return _nothing_found(origin, self._routes.refusal)
         if self._best.rank is Rank.READY:
             self._links.pop(self._best.address).keep()
@@ -202,13 +197,7 @@ class _Search:
             return math.inf
         if rank is Rank.ANSWERS:
             return self._last_probe_at + PROBE_INTERVAL
-        return max(self._last_probe_at + OTHER_CLUSTER_DELAY, self._routes.other_cluster_at())
-
-    def _is_too_early(self) -> bool:
-        """Whether the best node is of another cluster, and silent nodes may still return."""
-        if self._best.rank is not Rank.OTHER_CLUSTER or self._now() >= self._routes.other_cluster_at():
-            return False
-        return bool(self._unprobed or self._jobs) or any(finding.is_silent for finding in self.findings)
+        return self._last_probe_at + OTHER_CLUSTER_DELAY
 
     def _start_probes(self, count: int) -> Steps[Failure | None]:
         for _ in range(min(count, len(self._unprobed))):
@@ -228,7 +217,7 @@ class _Search:
     def _note(self, finding: Finding) -> None:
         self.findings.append(finding)
         if finding.rank <= Rank.ANSWERS:
-            self._routes.note_cluster_answer(self._now())
+            self._routes.refusal = ""
         self._routes.refusal = _more_useful_refusal(self._routes.refusal, finding.refusal)
         if finding.rank < self._best.rank:
             self._best = finding
@@ -249,21 +238,17 @@ class _Search:
         if isinstance(status, Failure):
             rank = Rank.UNUSABLE if status.is_unimplemented else Rank.ANSWERS
             return Finding(address, rank, refusal=status.message if status.is_unimplemented else "")
-        if self._routes.learned_cluster not in (b"", status.cluster_id):
+        if self._routes.has_left(status.cluster_id):
             return Finding(address, Rank.OTHER_CLUSTER if self._routes.is_given(address) else Rank.UNUSABLE)
+        if status.is_standby and not self._routes.learned_cluster:
+            return Finding(address, Rank.OTHER_CLUSTER, status)
         if not status.ready:
             return Finding(address, Rank.ANSWERS)
 
         # A full node answers only the two calls above. Other nodes refuse an empty key without any work.
-        key = STANDBY_KEY if self._routes.may_be_one_of_several(status) else b""
-        read = yield Call(address, GET, GetRequest(key=key, read=READ_KIND_FOLLOWER), READ_MAX, link=link)
-        return Finding(address, _rank_of_read(read), status)
-
-
-def _rank_of_read(outcome: Any) -> Rank:
-    if isinstance(outcome, Failure):
-        return Rank.ANSWERS if outcome.reason == "OVERLOADED" else Rank.READY
-    return Rank.OTHER_CLUSTER if outcome.HasField("found") else Rank.READY
+        read = yield Call(address, GET, GetRequest(read=READ_KIND_FOLLOWER), READ_MAX, link=link)
+        is_full = isinstance(read, Failure) and read.reason == "OVERLOADED"
+        return Finding(address, Rank.ANSWERS if is_full else Rank.READY, status)
 
 
 def _more_useful_refusal(earlier: str, later: str) -> str:

@@ -14,7 +14,8 @@ from google.protobuf.empty_pb2 import Empty
 from quorate._rules import retries
 from quorate._rules.conflict_lines import ConflictLines
 from quorate._rules.effects import HEALTH, SERVING, STATUS, Call, Environment, Method, Sleep, Steps, Wait
-from quorate._rules.failures import NO_TURN, Failure, of_method, of_write
+from quorate._rules.failures import NO_TURN, Failure, of_method, of_write, other_cluster_at
+from quorate._rules.following import Follower
 from quorate._rules.ids import PendingWrite, RequestIds
 from quorate._rules.leaders import Leaders, Shortcut
 from quorate._rules.pins import ClusterPin
@@ -88,6 +89,7 @@ class Sender:
         self.turns = {lane: Turns() for lane in Lane}
         self.conflict_lines = ConflictLines(environment.now)
         self.leaders = Leaders(routes, environment.now, direct)
+        self.follower = Follower(routes, environment)
         self._lines = retries.Lines()
         self._searcher = Searcher(routes, environment)
         self._next_idle_round_at = -math.inf
@@ -113,11 +115,14 @@ class Sender:
         size = request.ByteSize()
 
         def attempt(address: str, limit: float) -> Steps[Any]:
-            def send(cluster: bytes = b"") -> Steps[Any]:
+            def send(cluster: bytes) -> Steps[Any]:
                 timeout = min(limit, self.time_left(deadline))
                 return self._call(address, method, request, timeout, size, None, cluster, shortcut)
 
-            return send() if pin is None else pin.attempt(address, send)
+            if pin is not None:
+                return (yield from pin.attempt(self.follower, address, send, deadline))
+            _, outcome = yield from self.follower.attempt(address, self.routes.own.id, False, send, deadline)
+            return outcome
 
         outcome = yield from self.repeat(attempt, deadline, lane, size)
         if isinstance(outcome, Failure):
@@ -136,10 +141,19 @@ class Sender:
         size = request.ByteSize()
 
         def attempt(address: str, limit: float) -> Steps[Any]:
+            def send(cluster: bytes) -> Steps[Any]:
+                timeout, direct = min(limit, self.time_left(deadline)), None if write.cluster else shortcut
+                return self._call(address, method, request, timeout, size, write, cluster, direct)
+
             while True:
-                timeout = min(limit, self.time_left(deadline))
-                outcome = yield from self._call(address, method, request, timeout, size, write, b"", shortcut)
-                if not isinstance(outcome, Failure) or not write.maybe_replace_id(outcome):
+                cluster, outcome = yield from self.follower.attempt(
+                    address, write.cluster or self.routes.own.id, bool(write.cluster), send, deadline
+                )
+                if not isinstance(outcome, Failure):
+                    return outcome
+                if outcome.may_be_applied:
+                    write.bind(cluster)
+                if not write.maybe_replace_id(outcome):
                     return outcome
 
         outcome = yield from self.repeat(attempt, deadline, lane, size, is_write=True)
@@ -169,8 +183,7 @@ class Sender:
                     return outcome
                 if outcome is NO_TURN:
                     return reported or NO_TURN
-                failure = self.routes.interpret(progress.address, outcome)
-                if failure.retry_after is None:
+                if (failure := outcome).retry_after is None:
                     return failure
                 reported = retries.more_useful(reported, failure)
                 if on_failure is not None:
@@ -192,9 +205,10 @@ class Sender:
         if current != watched and (yield from self.maybe_learn(current, deadline)):
             self.routes.leave(current)
         yield from self.maybe_learn(watched, deadline)
+        yield from self.follower.look_for_successor(min(deadline, self.environment.now() + QUICK_CHECK_MAX))
 
     def maybe_learn(self, address: str, deadline: float) -> Steps[Failure | None]:
-        """Asks for the addresses if they may be outdated. Returns a failure if the node is down."""
+        """Asks for the addresses if they may be outdated. Returns a failure if the node is unusable."""
         if not self.routes.take_turn_to_learn(address, self.environment.now()):
             return None
         outcome = yield from self._learn(address, deadline)
@@ -223,6 +237,7 @@ class Sender:
                     is_usable = outcome.ready
             if not is_usable:
                 yield from self._searcher.maybe_find_ready_node(deadline)
+            yield from self.follower.look_for_successor(self.environment.now() + ATTEMPT_FIRST)
         finally:
             self._next_idle_round_at = self.environment.now() + IDLE_PAUSE
 
@@ -230,10 +245,7 @@ class Sender:
         """Remembers whether a node has answered an attempt."""
         now = self.environment.now()
         if isinstance(outcome, Failure) and not outcome.is_from_node:
-            is_silence = outcome.after(now - began).is_silence
-            self.routes.note_no_answer(address, is_silence, now)
-            if is_silence:
-                self.routes.note_cluster_silence(began)
+            self.routes.note_no_answer(address, outcome.after(now - began).is_silence, now)
         else:
             self.routes.note_answer(address, now)
 
@@ -244,14 +256,17 @@ class Sender:
         began = self.environment.now()
         timeout = min(self.time_left(deadline), ATTEMPT_FIRST)
         outcome: StatusResponse | Failure = yield from self._call(
-            address, STATUS, StatusRequest(), timeout, 0
+            address, STATUS, StatusRequest(), timeout, 0, None, self.routes.cluster_id(address)
         )
         now = self.environment.now()
         if isinstance(outcome, Failure):
             # A node that is slow to report its status may still serve other requests.
             self.routes.postpone_learning(address, now + 5 * (now - began))
-        else:
-            self.routes.learn(address, outcome, now)
+            return outcome
+
+        self.routes.learn(address, outcome, now)
+        if not (yield from self.follower.maybe_follow(address, outcome.cluster_id, deadline)):
+            return replace(other_cluster_at(address), is_from_node=False)
         return outcome
 
     def _maybe_return(self, deadline: float) -> Steps[None]:
@@ -268,20 +283,13 @@ class Sender:
             return
         self.routes.note_answer(address, self.environment.now())
 
-        # A client that has moved to a promoted standby must not return to its former source.
-        may_be_any = self.routes.may_return_to_any_cluster(address, origin)
-        if may_be_any or (yield from self._is_one_cluster(origin, address, deadline)):
+        timeout = min(ATTEMPT_FIRST, RETURN_CHECK_SHARE * self.time_left(deadline))
+        end = self.environment.now() + timeout
+        status = yield Call(address, STATUS, StatusRequest(cluster_id=self.routes.required_cluster), timeout)
+        if isinstance(status, Failure):
+            return
+        if (yield from self.follower.maybe_follow(address, status.cluster_id, end)):
             self.routes.return_to(address, origin)
-
-    def _is_one_cluster(self, one: str, other: str, deadline: float) -> Steps[bool]:
-        clusters = set()
-        for address in (one, other):
-            timeout = min(ATTEMPT_FIRST, RETURN_CHECK_SHARE * self.time_left(deadline))
-            status = yield Call(address, STATUS, StatusRequest(), timeout)
-            if isinstance(status, Failure):
-                return False
-            clusters.add(status.cluster_id)
-        return len(clusters) == 1
 
     def _attempt_in_turn(self, attempt: Attempt[T], progress: _Progress, turns: Turns) -> Steps[T | Failure]:
         turn = turns.join(progress.size, min(progress.deadline, self.environment.now() + DUE_MAX))
@@ -424,13 +432,13 @@ class Sender:
         request: Any,
         timeout: float,
         size: int,
-        write: PendingWrite | None = None,
-        cluster: bytes = b"",
+        write: PendingWrite | None,
+        cluster: bytes,
         shortcut: Shortcut | None = None,
     ) -> Steps[Any]:
         sent = type(request)()
         sent.CopyFrom(request)
-        sent.cluster_id = cluster or self.routes.cluster_id(address)
+        sent.cluster_id = cluster
         if write is not None:
             sent.request_id = write.id.bytes
         if shortcut is not None and (peer := shortcut.take_peer(size, timeout)) is not None:

@@ -8,7 +8,7 @@ turn in a line of `conflict_lines`.
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import Any
@@ -89,6 +89,8 @@ class _Commit:
     conditions: list[ops.Condition]
     returned: Any
     read: ReadSet
+    counters: range = range(0)
+    """The indexes of the conditions that fail if the time of a counter has ended."""
 
 
 @dataclass(eq=False)
@@ -97,9 +99,11 @@ class _Savepoint:
 
     changes: dict[bytes, _Replace | _Add]
     bounds: dict[bytes, Bounds]
+    run: "Run"
     has_own_change: bool = False
     has_other_change: bool = False
-    """Another task or thread has changed the transaction since."""
+    """Another task or thread has changed the transaction since, maybe for the function, as in a pool."""
+    has_failed: bool = False
 
 
 # Those of the joined functions in which the present task runs.
@@ -202,7 +206,7 @@ class Run:
     @contextmanager
     def joined(self) -> Iterator[None]:
         """Undoes the changes of a block that raises an exception. Its reads stay."""
-        savepoint, outer = _Savepoint(dict(self._changes), dict(self._bounds)), _SAVEPOINTS.get()
+        savepoint, outer = _Savepoint(dict(self._changes), dict(self._bounds), self), _SAVEPOINTS.get()
         self._savepoints.append(savepoint)
         _SAVEPOINTS.set((*outer, savepoint))
         try:
@@ -215,13 +219,17 @@ class Run:
             _SAVEPOINTS.set(outer)
 
     def _return_to(self, savepoint: _Savepoint) -> None:
+        savepoint.has_failed = True
         if savepoint.has_other_change:
-            self._has_partial_function |= savepoint.has_own_change
+            self._has_partial_function = True
         elif savepoint.has_own_change:
             self._changes, self._bounds = savepoint.changes, savepoint.bounds
             self._note_change()
 
     def _note_change(self) -> None:
+        # A task can outlive the function that has started it.
+        ended = (each for each in _SAVEPOINTS.get() if each.run is self and each not in self._savepoints)
+        self._has_partial_function |= any(each.has_failed for each in ended)
         for savepoint in self._savepoints:
             if savepoint in _SAVEPOINTS.get():
                 savepoint.has_own_change = True
@@ -235,7 +243,7 @@ class Run:
         try:
             returned = yield from function(self)
             if self._has_partial_function:
-                reason = "a function that joined it has failed while another task changed it too"
+                reason = "a function that joined it has failed while another task or thread changed it"
                 raise arguments.invalid("transaction", f"{reason}, so its changes cannot be undone")
         except Exception as error:
             # An outdated value may have caused the exception.
@@ -255,7 +263,21 @@ class Run:
     def _commit(self, returned: Any) -> _Commit:
         operations = [_operation(key, self._changes[key]) for key in self._changed_keys()]
         bounds = [bound for key in sorted(self._bounds) for bound in self._bounds[key].conditions(key)]
-        return _Commit(operations, self._read.conditions() + bounds, returned, self._read)
+        reads, counters = self._read.conditions(), list(self._counter_conditions())
+        indexes = range(len(reads), len(reads) + len(counters))
+        return _Commit(operations, reads + counters + bounds, returned, self._read, indexes)
+
+    def _counter_conditions(self) -> Iterator[ops.Condition]:
+        """These fail if the time of a counter that was read has ended.
+
+        It keeps its version until its deletion, but the addition would begin at 0, and a bound sees that 0.
+        """
+        for key, change in self._changes.items():
+            entry = self._read.get(key)
+            if not isinstance(change, _Add) or not change.ttl_s or entry is None or not entry.ttl:
+                continue
+            if number := _number(entry.value):
+                yield from (Bounds(at_least=number) if number > 0 else Bounds(at_most=number)).conditions(key)
 
     def _changed_keys(self) -> list[bytes]:
         """A write begins in the shard of its first key, where additions without a read do not wait.
@@ -466,6 +488,9 @@ class _Runs:
         try:
             yield from self._send(_in_time(keys, deadline), commit, write)
         except OutOfBounds as error:
+            if error.index in commit.counters:
+                yield from _delete_ended(_in_time(keys, deadline), commit.read.get(error.key))
+                return _outdated_key(error.key, commit.read)
             # An outdated value, such as a price, may have decided on the amount.
             if outdated := (yield from _find_change(keys, deadline, commit.read, LINEARIZABLE)):
                 return outdated
@@ -522,6 +547,13 @@ def pause_after(runs: int, took: float, has_scanned: bool, left: float, jitter: 
 
 def _in_time(keys: Keys, deadline: float) -> Keys:
     return keys.until(deadline, least=REQUEST_TIME_MIN)
+
+
+def _delete_ended(keys: Keys, counter: Entry | None) -> Steps[None]:
+    """The next run would read the counter again. After a failure, that run has the same conflict."""
+    if counter is not None:
+        with suppress(QuorateError):
+            yield from keys.delete(counter.key, [ops.has_version(counter.key, counter.version)], None)
 
 
 def _find_change(keys: Keys, deadline: float, read: ReadSet, mode: ReadMode) -> Steps[_Outdated | None]:

@@ -4,6 +4,7 @@ import math
 from collections import deque
 from dataclasses import replace
 from functools import partial
+from uuid import UUID
 
 from quorate._rules import arguments, failures
 from quorate._rules.effects import Open, Receive, Sleep, Steps, Stream
@@ -13,7 +14,7 @@ from quorate._rules.pins import ClusterPin
 from quorate._rules.retries import BACKOFF_MAX, stays_at_node
 from quorate._rules.sender import Lane
 from quorate.errors import Invalid
-from quorate.types import Data, Delete, Event, Put, Reset, Resolved
+from quorate.types import Cursor, Data, Delete, Event, Put, Reset, Resolved
 from quorate.v1.kv_pb2 import KeyRange, KeyVersion, WatchRequest, WatchResponse
 
 PROGRESS_MS = 5_000
@@ -43,10 +44,14 @@ class Position:
     are not in order, and the keys of one write share a version.
     """
 
-    def __init__(self, current: bool, after: int | None) -> None:
+    def __init__(self, current: bool, after: int | None, cluster: UUID | str | None = None) -> None:
         # In the protocol, 0 means "from now on".
         if after is not None and arguments.unsigned("after", after) == 0:
             raise arguments.invalid("after", "must be greater than zero; for all keys, pass current=True")
+        if cluster is None and isinstance(after, Cursor):
+            cluster = after.cluster
+        self.cluster = b"" if cluster is None else arguments.uuid("cluster", cluster).bytes
+        """That of the position: at first the given one, then that of the last stream."""
         self._wants_current = current
         self._resolved = after or 0
         self._newest: dict[bytes, int] = {}
@@ -61,8 +66,9 @@ class Position:
         """Whether the next stream could continue after this response. A watch from now needs its start."""
         return bool(self._wants_current or self._resolved or response.resolved)
 
-    def begin_stream(self) -> list[Event]:
+    def begin_stream(self, cluster: bytes) -> list[Event]:
         """The events before those of a new stream. The current keys do not show what was deleted."""
+        self.cluster = cluster
         if self._resolved or not self._has_delivered:
             return []
         self._newest.clear()
@@ -85,7 +91,7 @@ class Position:
         if response.resolved > self._resolved:
             self._resolved = response.resolved
             self._newest = {key: newest for key, newest in self._newest.items() if newest > self._resolved}
-            events.append(Resolved(self._resolved))
+            events.append(Resolved(Cursor(self._resolved, self.cluster.hex())))
         return events
 
 
@@ -97,11 +103,10 @@ class Watcher:
         self._sender = keys.sender
         self._span = span
         self._position = position
-        self._pin = ClusterPin(keys.sender.routes)
+        self._pin = ClusterPin(keys.sender.routes, position.cluster)
         self._events: deque[Event] = deque()
         self._stream: Stream | None = None
         self._address = ""
-        self._cluster = self._learned_before = b""
         self._warn_at = math.inf
         self._was_open = False
         self._is_closed = False
@@ -140,7 +145,7 @@ class Watcher:
     def _receive(self, stream: Stream, until: float) -> Steps[Failure | None]:
         yield from self._sender.maintain_routes(self._address, min(self._keys.deadline(), until))
         # The former source of a promoted standby would keep the stream open, without any changes.
-        if self._sender.routes.has_left(self._address, self._cluster, self._learned_before):
+        if self._sender.routes.has_left(self._position.cluster):
             stream.close()
             self._stream = None
             return failures.no_answer(self._address, "the client has moved to another cluster")
@@ -153,7 +158,7 @@ class Watcher:
         self._stream = None
         if outcome.is_silence:
             self._sender.note(self._address, outcome, self._sender.environment.now())
-        failure = self._sender.routes.interpret(self._address, outcome)
+        failure = failures.other_cluster_at(self._address) if outcome.actual_cluster else outcome
         if failure.retry_after is not None and not stays_at_node(failure) and not self._is_closed:
             self._sender.routes.leave(self._address)
         # The stream has the token with which it began. Only the refusal of a new stream is final.
@@ -182,9 +187,9 @@ class Watcher:
         def attempt(address: str, limit: float) -> Steps[Failure | None]:
             until = min(self._sender.environment.now() + limit, deadline)
             send = partial(self._open_at, address, until)
-            failure = yield from self._pin.attempt(address, send)
+            failure = yield from self._pin.attempt(self._sender.follower, address, send, deadline)
             if failure is not None and self._maybe_start_over(failure):
-                failure = yield from self._pin.attempt(address, send)
+                failure = yield from self._pin.attempt(self._sender.follower, address, send, deadline)
             return failure
 
         if self._warn_at == math.inf:
@@ -206,8 +211,6 @@ class Watcher:
         request = self._position.request()
         request.ranges.append(self._span)
         request.keyspace, request.cluster_id = self._keys.keyspace, cluster
-        self._cluster = cluster
-        self._learned_before = self._sender.routes.learned_cluster
         began = self._sender.environment.now()
         stream = yield Open(address, request)
         if isinstance(stream, Failure):
@@ -222,7 +225,7 @@ class Watcher:
         finally:
             if self._stream is not stream or self._is_closed:
                 stream.close()
-        self._events += self._position.begin_stream()
+        self._events += self._position.begin_stream(cluster)
         self._events += [event for response in responses for event in self._position.accept(response)]
         return None
 
