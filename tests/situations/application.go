@@ -4,9 +4,11 @@ package main
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log"
 	"os"
+	"strings"
 	"sync"
 	"time"
 
@@ -23,9 +25,8 @@ func main() {
 	switch task {
 	case "requests":
 		for range time.Tick(500 * time.Millisecond) {
-			must(db.Put(ctx, key, []byte("value")))
+			must(0, put(ctx, db, key))
 			must(db.GetMany(ctx, []string{key}))
-			fmt.Println("done")
 		}
 	case "writes":
 		for range time.Tick(20 * time.Millisecond) {
@@ -42,15 +43,23 @@ func main() {
 	}
 }
 
+func put(ctx context.Context, db *quorate.Client, key string) error {
+	switch _, err := db.Put(ctx, key, []byte("value")); {
+	case err == nil:
+		fmt.Println("done")
+	case errors.Is(err, quorate.ErrUnknownOutcome) && strings.Contains(err.Error(), "another cluster now"):
+		fmt.Println("unknown")
+	default:
+		return err
+	}
+	return nil
+}
+
 func putAtOnce(ctx context.Context, db *quorate.Client, key string) error {
 	var puts sync.WaitGroup
 	errs := make([]error, 4)
 	for i := range errs {
-		puts.Go(func() {
-			if _, errs[i] = db.Put(ctx, key, []byte("value")); errs[i] == nil {
-				fmt.Println("done")
-			}
-		})
+		puts.Go(func() { errs[i] = put(ctx, db, key) })
 	}
 	puts.Wait()
 	return cmp.Or(errs...)

@@ -19,9 +19,12 @@ def run_blocking(
     with quorate.connect(endpoints, timeout=timeout, tls_dir=tls_dir, token_file=token_file) as db:
         if task == "requests":
             while True:
-                db.put(key, "value")
-                db.get(key)
-                print("done")
+                try:
+                    db.put(key, "value")
+                    db.get(key)
+                    print("done")
+                except quorate.UnknownOutcome as error:
+                    print_results([error])
                 time.sleep(PAUSE)
         elif task == "writes":
             with ThreadPoolExecutor(WRITES_AT_ONCE) as threads:
@@ -47,8 +50,7 @@ async def run_asyncio(
         if task == "requests":
             while True:
                 # Concurrent requests use the stream.
-                await asyncio.gather(db.get(key), db.put(key, "value"))
-                print("done")
+                print_results(await asyncio.gather(db.get(key), db.put(key, "value"), return_exceptions=True))
                 await asyncio.sleep(PAUSE)
         elif task == "writes":
             while True:
@@ -68,8 +70,10 @@ async def run_asyncio(
 def print_results(results: Sequence[object]) -> None:
     errors = [result for result in results if isinstance(result, BaseException)]
     print("done\n" * (len(results) - len(errors)), end="")
-    if errors:
-        raise errors[0]
+    for error in errors:
+        if not isinstance(error, quorate.UnknownOutcome) or "another cluster now" not in str(error):
+            raise error
+        print("unknown")
 
 
 def print_event(event: quorate.Event) -> None:

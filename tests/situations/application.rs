@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_client::error::{Advice, Result};
+use quorate_client::error::{Advice, Error, Result};
 use quorate_client::kv::{ReadOptions, WriteOptions};
 use quorate_client::types::read::WatchStart;
 use quorate_client::types::{Key, KeyRange, Ttl};
@@ -35,9 +35,14 @@ async fn main() -> Result<()> {
 
 async fn send_requests(kv: &Kv, key: Key) -> Result<()> {
     loop {
-        kv.put(key.clone(), "value".into(), WriteOptions::default()).await?;
+        match kv.put(key.clone(), "value".into(), WriteOptions::default()).await {
+            Ok(_) => println!("done"),
+            Err(Error::Unknown { reason, .. }) if reason.contains("belongs to cluster") => {
+                println!("unknown")
+            }
+            Err(error) => return Err(error),
+        }
         kv.get(key.clone(), ReadOptions::default()).await?;
-        println!("done");
         sleep(PAUSE).await;
     }
 }

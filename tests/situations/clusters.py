@@ -187,6 +187,15 @@ class Cluster:
                 node.freeze()
         self.nodes = [node for node in self.nodes if node.zone != zone]
 
+    def move_to(self, addresses: list[str]) -> None:
+        """Restarts the nodes with the first of these client addresses."""
+        for node, address in zip(self.nodes, addresses, strict=False):
+            node.stop()
+            node.address = address
+            node.start()
+        for node in self.nodes:
+            node.wait_until_ready()
+
     def kill(self) -> None:
         for node in self.nodes:
             node.kill()

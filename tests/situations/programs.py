@@ -2,7 +2,7 @@
 
 Each library has an application with the arguments TASK KEY ENDPOINTS TLS_DIR TOKEN_FILE TIMEOUT_S TTL_S.
 A process has only one task, so that no other request helps its client. It exits with a failure after an error
-of the library.
+of the library. But a write that the former cluster may have applied prints `unknown`, and the task continues.
 
   requests   puts and gets KEY twice a second, and prints `done` each time
   writes     puts KEY four times at once, up to 50 times a second, and prints `done` for each put. After an
@@ -15,6 +15,7 @@ of the library.
 import json
 import os
 import shlex
+import signal
 import subprocess
 import sys
 from abc import ABC, abstractmethod
@@ -76,6 +77,10 @@ class Program(ABC):
     def has_begun(self) -> bool:
         assert not self.has_ended, f"{self} has ended at its start: {self.last_log()}"
         return self._has_first_result()
+
+    def freeze(self, is_frozen: bool) -> None:
+        if self._process is not None:
+            self._process.send_signal(signal.SIGSTOP if is_frozen else signal.SIGCONT)
 
     def begin_situation(self) -> None:
         self._earlier_resets = self._resets()
@@ -143,7 +148,10 @@ class BusyWriter(Writer):
         super().__init__(site, client, task, partial(_command_of, application, client, task))
 
     def acknowledged(self) -> int:
-        return len(self._lines())
+        return self._lines().count("done")
+
+    def unknown(self) -> int:
+        return self._lines().count("unknown")
 
 
 class Watch(Program):
@@ -197,7 +205,9 @@ class Backup(Program):
 class Standby(Program):
     """Each start has a new target."""
 
-    def __init__(self, site: Site) -> None:
+    def __init__(self, site: Site, size: int = 1) -> None:
+        self._size = size
+
         def command(settings: Settings) -> list[str]:
             source = f"--source {settings.endpoints} --source-tls-dir certs --source-access-token-file token"
             return site.command(f"standby run --users {source} {self.target.flags}")
@@ -205,7 +215,7 @@ class Standby(Program):
         super().__init__(site, "command", "standby", command)
 
     def _prepare(self, cluster: Cluster) -> None:
-        self.target: Cluster = Cluster(self._site, size=1)
+        self.target: Cluster = Cluster(self._site, self._size)
 
     def _has_first_result(self) -> bool:
         return "complete up to" in self._site.attempt(f"standby status {self.target.flags}").stdout

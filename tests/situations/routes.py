@@ -1,7 +1,7 @@
 """The situations of applications that send their writes to the leader, past their own node.
 
-Each situation has a new cluster, in which the second of three nodes leads. The applications have one
-endpoint, the advertised address of the first node. Each acknowledged write must be exactly one version.
+Each situation has a new cluster, in which the second of three nodes leads. The first endpoint of the
+applications is the advertised address of the first node. Each acknowledged write must be one version.
 """
 
 import json
@@ -94,14 +94,33 @@ class Stage:
         successor.run("standby promote --planned --drill")
         self.successor = (successor, int(successor.run("put promoted value").split()[-1]))
 
-        (node,) = successor.nodes
-        node.stop()
         self.own.kill()
         self.cluster.nodes.remove(self.own)
-        node.address = self.own.address
-        node.start()
-        node.wait_until_ready()
+        successor.move_to([self.own.address])
         self._wait(lambda: all(map(self._new_versions, self.writers)), "all write to the promoted cluster")
+        self._wait_for_writes()
+
+    def source_closed(self) -> None:
+        """The standby has one of four endpoints from the start."""
+        standby = Standby(self.site)
+        standby.start(self.cluster, self.settings)
+        self.site.wait_until(standby.has_begun, "the standby is complete")
+        successor = standby.target
+        endpoints = ",".join(node.address for node in self.cluster.nodes + successor.nodes)
+        self.settings = Settings(endpoints, self.site.patience, TIMEOUT)
+        self._start_with_routes()
+
+        # They pause, so that one version separates the copies from their later writes.
+        for writer in self.writers:
+            writer.freeze(True)
+        source = f"--source {self.own.address} --source-tls-dir certs/node"
+        successor.run(f"standby promote --planned --close-source {source}")
+        self.successor = (successor, int(successor.run("put promoted value").split()[-1]))
+        for writer in self.writers:
+            writer.freeze(False)
+
+        self._wait_for_writes()
+        self.cluster.run("standby reopen --force")
         self._wait_for_writes()
 
     def finish(self) -> dict[BusyWriter, str]:
@@ -116,7 +135,7 @@ class Stage:
         for writer in self.writers:
             old, new = _versions(self.cluster, writer.key), self._new_versions(writer)
             print(f"  {writer}: {self._summary(old, new)}", flush=True)
-            if fault := _fault(writer.acknowledged(), old, new):
+            if fault := _fault(writer, old, new):
                 faults[writer] = fault
 
         for cluster in clusters:
@@ -182,8 +201,9 @@ def _versions(cluster: Cluster, key: str) -> list[int]:
     return sorted(int(entry["version"]) for entry in map(json.loads, lines) if "version" in entry)
 
 
-def _fault(acknowledged: int, old: list[int], new: list[int]) -> str | None:
-    if len(old) + len(new) != acknowledged:
+def _fault(writer: BusyWriter, old: list[int], new: list[int]) -> str | None:
+    acknowledged = writer.acknowledged()
+    if not acknowledged <= len(old) + len(new) <= acknowledged + writer.unknown():
         return f"{acknowledged} acknowledged writes have made {len(old) + len(new)} versions"
 
     # Concurrent writes have no order.
@@ -193,7 +213,12 @@ def _fault(acknowledged: int, old: list[int], new: list[int]) -> str | None:
     return None
 
 
-ROUTE_SITUATIONS = (Stage.leader_silent, Stage.addresses_unreachable, Stage.promoted_beside_source)
+ROUTE_SITUATIONS = (
+    Stage.leader_silent,
+    Stage.addresses_unreachable,
+    Stage.promoted_beside_source,
+    Stage.source_closed,
+)
 
 
 def run_with_routes(site: Site, writers: list[BusyWriter]) -> int:
