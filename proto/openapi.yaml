@@ -182,10 +182,12 @@ paths:
         - { name: cursor, in: query, schema: { type: string },
             description: "The field `next` of the last answer. Repeat the other parameters." }
         - { name: fresh, in: query, schema: { type: boolean, default: false },
-            description: "Reads the keys behind the cursor as they are now, and not at the moment of the last answer." }
+            description: "Reads the keys behind the cursor as they are now, and not at the moment of the last answer. Shards beyond the limit are then not asked." }
+        - { name: per_shard, in: query, schema: { type: boolean, default: false },
+            description: "Reads each shard at its own moment. The scan can then see a part of a write to several shards." }
       responses:
         "200":
-          description: Some keys. Each shard is read at one moment, also over several answers.
+          description: Some keys. A linearizable scan reads all shards at one moment, also over several answers.
           content:
             application/json:
               schema:

@@ -171,7 +171,7 @@ func (tx *Tx) compareWith(ctx context.Context, moment *freshness) error {
 
 // readAgain returns the existing keys among all that was read. It ends early in a range with more keys than before.
 func (tx *Tx) readAgain(ctx context.Context, moment *freshness) (map[string]Entry, error) {
-	o := &options{given: optionKeysOnly, freshness: moment}
+	o := &options{given: optionKeysOnly | optionPerShard, freshness: moment}
 	current, _, err := tx.client.snapshot(ctx, slices.DeleteFunc(tx.read.namedKeys(), tx.read.isCovered), o)
 	if err != nil {
 		return nil, err

@@ -208,7 +208,15 @@ type scanRequest struct {
 	ResumeKey  string     `pb:"16"`
 	Border     string     `pb:"17"`
 	Freshness  *freshness `pb:"18"`
+	Moment     uint32     `pb:"19"`
 }
+
+// The values of scanRequest.Moment.
+const (
+	momentOne          = 1
+	momentOneUpToLimit = 2
+	momentPerShard     = 3
+)
 
 type scanResponse struct {
 	Items        []keyValue `pb:"1"`

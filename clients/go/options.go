@@ -35,11 +35,12 @@ const (
 	optionBound
 	optionCursor
 	optionCluster
+	optionPerShard
 
 	optionsOfRead  = optionWeakRead | optionAfter
 	optionsOfKey   = optionIfKey | optionIfValue
 	optionsOfWrite = optionIf | optionHolding
-	optionsOfScan  = optionsOfRead | optionLimit | optionReverse | optionKeysOnly
+	optionsOfScan  = optionsOfRead | optionLimit | optionReverse | optionKeysOnly | optionPerShard
 )
 
 type options struct {
@@ -208,6 +209,12 @@ func Reverse() Option {
 // KeysOnly scans without values.
 func KeysOnly() Option {
 	return newOption("KeysOnly", optionKeysOnly, nil)
+}
+
+// PerShard lets a scan read each shard at its own moment. The scan can then see a part of a write to several
+// shards, but only each single shard must be read within the history.
+func PerShard() Option {
+	return newOption("PerShard", optionPerShard, nil)
 }
 
 // Current begins a watch with the existing keys. Together with [After], it does so only if the history since

@@ -19,9 +19,10 @@ type Page struct {
 }
 
 // Page reads the first keys of a range, or those from a [Cursor]. Unless the range ends, it returns as many as
-// [Limit] says, by default 100. It also takes [Reverse], [KeysOnly] and a read option.
+// [Limit] says, by default 100. It also takes [Reverse], [KeysOnly], [PerShard] and a read option.
 //
-// Each page is read at its own moment. A key that exists all the time is on exactly one page.
+// A page is from one moment, but not from that of the page before. A key that exists all the time is on exactly
+// one page.
 func (c *Client) Page(ctx context.Context, keys Range, opts ...Option) (Page, error) {
 	o, err := parseOptions("Page", "", optionsOfScan|optionCursor, opts)
 	if !o.has(optionLimit) {

@@ -206,9 +206,20 @@ func TestCursorSelectsNothingOutsideOfItsRange(t *testing.T) {
 		}
 
 		page := must(db.Page(t.Context(), Between("b", "d"), cursorOf(0, inside), Limit(1)))
-		equal(t, sent[scanRequest](s, 0), scanRequest{Range: inside.Resume, Limit: 1, LimitBytes: pageBytes, OneCut: true})
+		equal(t, sent[scanRequest](s, 0), scanRequest{Range: inside.Resume, Limit: 1, LimitBytes: pageBytes, OneCut: true, Moment: momentOneUpToLimit})
 		equal(t, page.Next, "ABIHCgJjMRIBZA")
 	})
+}
+
+func TestScanAsksForOneMomentAndSaysWhenItsLimitEndsIt(t *testing.T) {
+	for moment, option := range map[uint32]Option{momentOne: Limit(1001), momentOneUpToLimit: Limit(1000), momentPerShard: PerShard()} {
+		scripted(t, []any{scanned()}, func(t *testing.T, db *Client, s *script) {
+			for _, err := range db.Scan(t.Context(), Prefix("a"), option) {
+				t.Fatal(err)
+			}
+			equal(t, sent[scanRequest](s, 0).Moment, moment)
+		})
+	}
 }
 
 func TestRenewDoesNotReviveAKeyThatExpiresMeanwhile(t *testing.T) {

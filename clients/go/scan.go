@@ -10,8 +10,11 @@ import (
 
 const pageBytes = 256 << 10
 
-// Scan reads the keys of a range in their order; in a hash keyspace, in no order. Each shard is read at one
-// moment. An error is the last element. It takes [Limit], [Reverse], [KeysOnly] and a read option.
+// Scan reads the keys of a range in their order; in a hash keyspace, in no order. An error is the last element.
+// It takes [Limit], [Reverse], [KeysOnly], [PerShard] and a read option.
+//
+// A linearizable scan reads all shards at one moment. If it takes longer than they keep their history, it ends
+// with [ErrHistoryLost].
 func (c *Client) Scan(ctx context.Context, keys Range, opts ...Option) iter.Seq2[Entry, error] {
 	o, err := parseOptions("Scan", "", optionsOfScan, opts)
 	return func(yield func(Entry, error) bool) {
@@ -36,9 +39,9 @@ func (c *Client) Scan(ctx context.Context, keys Range, opts ...Option) iter.Seq2
 }
 
 // Count returns the number of keys in a range. It scans them without their values, so its time grows with that
-// number, and each shard is counted at its own moment. It takes a read option.
+// number. It takes [PerShard] and a read option.
 func (c *Client) Count(ctx context.Context, keys Range, opts ...Option) (int, error) {
-	if _, err := parseOptions("Count", "", optionsOfRead, opts); err != nil {
+	if _, err := parseOptions("Count", "", optionsOfRead|optionPerShard, opts); err != nil {
 		return 0, err
 	}
 
@@ -58,12 +61,13 @@ type scan struct {
 	rest        scanRequest
 	pin         clusterPin
 	left        int
+	isPerShard  bool
 	isUnordered bool
 	snapshots   snapshots
 }
 
 func (c *Client) newScan(keys keyRange, o *options) *scan {
-	return &scan{client: c, left: o.limit, rest: scanRequest{
+	return &scan{client: c, left: o.limit, isPerShard: o.has(optionPerShard), rest: scanRequest{
 		Range:      &keys,
 		Keyspace:   c.keyspace,
 		Reverse:    o.has(optionReverse),
@@ -87,6 +91,7 @@ func (s *scan) isAtEnd() bool {
 // nextPage can return no keys although the scan is not complete.
 func (s *scan) nextPage(ctx context.Context) ([]Entry, error) {
 	s.rest.Limit = uint64(min(s.left, keysMax))
+	s.rest.Moment = s.moment()
 	pages, err := read(ctx, s.client, methodScan, &s.rest, &s.pin, func(r *scanResponse) bool { return r.Answered != nil })
 	if err != nil {
 		return nil, err
@@ -103,6 +108,17 @@ func (s *scan) nextPage(ctx context.Context) ([]Entry, error) {
 		s.continueAfter(page)
 	}
 	return entries, nil
+}
+
+func (s *scan) moment() uint32 {
+	switch {
+	case s.isPerShard:
+		return momentPerShard
+	case s.left <= keysMax:
+		return momentOneUpToLimit
+	default:
+		return momentOne
+	}
 }
 
 func (s *scan) continueAfter(page scanResponse) {

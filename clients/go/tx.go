@@ -256,7 +256,9 @@ func (tx *Tx) readRange(keys keyRange, o *options) error {
 	ctx, cancel := tx.requestContext()
 	defer cancel()
 
+	// The commit checks the range, so the shards need no common moment.
 	s := tx.client.newScan(keys, o)
+	s.isPerShard = true
 	entries, err := readOrdered(ctx, s)
 	if err != nil {
 		return err

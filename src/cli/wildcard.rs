@@ -59,7 +59,7 @@ impl Wildcard {
     async fn has_key(&self, context: &Context) -> Result<bool, Failure> {
         let kv = KeyspaceArgs { keyspace: self.keyspace.clone() }.kv(context)?;
         let all = ScanOptions::of(KeyRange::of_prefix(self.text.as_bytes()));
-        let mut pages = kv.scan(ScanOptions { limit: Some(1), keys_only: true, ..all });
+        let mut pages = kv.per_shard().scan(ScanOptions { limit: Some(1), keys_only: true, ..all });
         while let Some(page) = pages.try_next().await? {
             if !page.items.is_empty() {
                 return Ok(true);

@@ -18,7 +18,8 @@ use tokio::time::Instant;
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::convert::kv::stored_bounds;
 use quorate_api::wire::request::{
-    BatchGet, Get, KeyRequest, KeyResponse, KeyspacePosition, RoutingRequest, Scan, TypedRequest, WatchShard,
+    BatchGet, Get, KeyRequest, KeyResponse, KeyspacePosition, RoutingRequest, Scan, ScanMoment, TypedRequest,
+    WatchShard,
 };
 use quorate_base::types::keyspace::KeyspaceName;
 use quorate_base::types::number::Bounds;
@@ -176,12 +177,13 @@ pub struct Kv {
     /// The highest timestamp that the session has seen.
     session: Option<Arc<AtomicU64>>,
     lines: Arc<Lines>,
+    scans_per_shard: bool,
 }
 
 impl Kv {
     /// Uses the given sender.
     pub fn new(sender: Arc<Sender>) -> Kv {
-        Kv { sender, keyspace: None, session: None, lines: Arc::default() }
+        Kv { sender, keyspace: None, session: None, lines: Arc::default(), scans_per_shard: false }
     }
 
     /// Reads and writes the keys of a keyspace. Requests fail with [`Error::NoKeyspace`] if it does not
@@ -194,6 +196,12 @@ impl Kv {
     /// belong to the same session.
     pub fn session(&self) -> Kv {
         Kv { session: Some(Arc::default()), ..self.clone() }
+    }
+
+    /// A client whose scans read each shard at its own moment. They can see a part of a write to several shards, but only each
+    /// single shard must be read within the history.
+    pub fn per_shard(&self) -> Kv {
+        Kv { scans_per_shard: true, ..self.clone() }
     }
 
     /// A client whose time limits begin again after each [`Error::Overloaded`] of a node, for some minutes. For the commands that
@@ -243,6 +251,7 @@ impl Kv {
     async fn read_first_key(&self, range: KeyRange, read: ReadKind) -> Result<Answered> {
         let options = ReadOptions { read, deadline: None };
         let page = self
+            .per_shard()
             .scan(ScanOptions { limit: Some(1), keys_only: true, options, ..ScanOptions::of(range) })
             .next()
             .await;
@@ -619,6 +628,7 @@ impl Kv {
             keys_only: true,
             read: ReadKind::Follower,
             snapshot: None,
+            moment: ScanMoment::PerShard,
         };
         Ok(self.sender.ask(address, KeyRequest::scan(scan), deadline).await?.as_of)
     }

@@ -179,8 +179,13 @@ impl Transaction {
         let mut covered = scan.range.clone();
         let reverse = scan.reverse;
         let options = read_options_until(self.until);
-        let mut pages =
-            self.kv.scan(ScanOptions { limit: Some(wanted as u64), keys_only: false, options, ..scan });
+        // The commit checks the range, so the shards need no common moment.
+        let mut pages = self.kv.per_shard().scan(ScanOptions {
+            limit: Some(wanted as u64),
+            keys_only: false,
+            options,
+            ..scan
+        });
 
         let mut items: Vec<KeyValue> = Vec::new();
         while let Some(page) = pages.try_next().await? {
@@ -518,8 +523,12 @@ impl Run {
             // One key more than before already proves that the range has changed.
             let known_keys = self.read.keys().filter(|key| range.contains(key)).count();
             let limit = Some(known_keys as u64 + 1);
-            let mut pages =
-                kv.scan(ScanOptions { limit, keys_only: true, options, ..ScanOptions::of(range.clone()) });
+            let mut pages = kv.per_shard().scan(ScanOptions {
+                limit,
+                keys_only: true,
+                options,
+                ..ScanOptions::of(range.clone())
+            });
             while let Some(page) = pages.try_next().await? {
                 current.extend(page.items.into_iter().map(|item| (item.key, item.versioned)));
             }

@@ -153,6 +153,7 @@ async fn curl_uses_keys_and_bad_requests_change_nothing() {
     assert_eq!(keys.concat(), "0123456");
 
     check_fresh_cursor(&curl).await;
+    check_moment_of_cursor(&curl).await;
     check_continued_watch(&curl).await;
 }
 
@@ -179,6 +180,26 @@ async fn check_fresh_cursor(curl: &Curl) {
     for (fresh, value) in [(false, "old"), (true, "new")] {
         let line = format!("GET scan?prefix=a/&fresh={fresh}&cursor={}", first["next"].as_str().unwrap());
         assert_eq!(curl.json(200, &line, &[], "").await["items"][0]["value"], value);
+    }
+}
+
+/// The key `z` is in another shard than the first key, and behind the keys of etcd clients.
+async fn check_moment_of_cursor(curl: &Curl) {
+    curl.json(200, "PUT keys/%00a", &[], "1").await;
+    for (query, expected) in
+        [("start=a", "old"), ("start=a&per_shard=true", "new"), ("keys_only=false", "old")]
+    {
+        curl.json(200, "PUT keys/z", &[], "old").await;
+        let first = curl.json(200, &format!("GET scan?{query}&limit=1"), &[], "").await;
+        curl.json(200, "PUT keys/z", &[], "new").await;
+
+        let line = format!("GET scan?{query}&cursor={}", first["next"].as_str().unwrap());
+        let rest = curl.json(200, &line, &[], "").await;
+        let last = rest["items"].as_array().unwrap().iter().find(|item| item["key"] == "z");
+        assert_eq!(last.unwrap()["value"], expected, "{query}");
+    }
+    for key in ["%00a", "z"] {
+        curl.json(200, &format!("DELETE keys/{key}"), &[], "").await;
     }
 }
 

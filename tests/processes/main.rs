@@ -44,6 +44,7 @@ mod recovery;
 mod released_example;
 mod request_ids;
 mod revert;
+mod scans;
 mod service;
 mod split;
 mod standby;

@@ -411,11 +411,11 @@ fn split_during_scan(cuts: &[(u64, &str)]) -> (Cluster, ScanOptions) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_scan_over_several_shards_reads_a_consistent_snapshot_of_each() {
+async fn a_scan_per_shard_reads_a_consistent_snapshot_of_each() {
     let (cluster, options) = split_during_scan(&[]);
     cluster.split("k15");
     cluster.split("x");
-    let kv = all(&cluster);
+    let kv = all(&cluster).per_shard();
     for reverse in [false, true] {
         let mut options = options.clone();
         options.reverse = reverse;

@@ -34,7 +34,7 @@ use quorate::types::log::{LogEntry, Payload};
 use quorate::types::request::{KeyCondition, Mutation, ReadKind, Versioned, Write, WriteKind, WriteOutcome};
 use quorate::types::shard::{Epoch, MergeAttempt, Replica, ShardDescriptor, Size};
 use quorate::types::{GroupId, Key, KeyRange, NodeId, Position, ReplicaId, RequestId, ShardId, Timestamp};
-use quorate::wire::request::{ConsistentSnapshot, Scan};
+use quorate::wire::request::{ConsistentSnapshot, Scan, ScanMoment};
 
 /// So small that the scripts also fill it.
 const BUFFER: buffer::Options =
@@ -875,6 +875,7 @@ impl ShardScript {
             keys_only: false,
             read: ReadKind::Linearizable,
             snapshot: None,
+            moment: ScanMoment::PerShard,
         };
         for word in &words[1..] {
             match word.split_once('=') {

@@ -26,7 +26,8 @@ use quorate::wire::proto::DESCRIPTORS;
 use quorate::wire::request::{
     AddReplica, AdminRequest, AdminResponse, BatchGet, BeginHistory, Get, GroupStatus, HoldHistory,
     KeyRequest, NodeStatus, OverviewQuery, RaiseTimestamp, ReadChanges, ReplicaName, Request, Response,
-    RoutingRequest, RoutingResponse, Scan, ShardRoute, SplitShard, StatusQuery, TransferLeader, WatchShard,
+    RoutingRequest, RoutingResponse, Scan, ScanMoment, ShardRoute, SplitShard, StatusQuery, TransferLeader,
+    WatchShard,
 };
 
 const KNOWN: Need = Need::Level(Level::None);
@@ -160,6 +161,7 @@ fn scan(range: KeyRange) -> KeyRequest {
         keys_only: true,
         read: ReadKind::Linearizable,
         snapshot: None,
+        moment: ScanMoment::PerShard,
     })
 }
 

@@ -57,8 +57,9 @@ use quorate::wire::request::{
     HashedRange, HoldHistory, InitialNode, InternalRequest, InternalResponse, JoinRequest, JoinResponse,
     KeyRequest, KeyResponse, Lineage, MembershipStatus, NodeStatus, Page, QuietAnswer, QuietHeartbeat,
     QuietHeartbeats, RaftRequest, RaftResponse, RaiseTimestamp, ReadChanges, ReadableShard, ReplicaName,
-    Request, Response, Route, RoutingRequest, RoutingResponse, Scan, Service, ShardRoute, SnapshotHeader,
-    SplitShard, StatusQuery, TransferLeader, Unordered, VoteRequest, VoteResponse, WatchShard, WatchedShard,
+    Request, Response, Route, RoutingRequest, RoutingResponse, Scan, ScanMoment, Service, ShardRoute,
+    SnapshotHeader, SplitShard, StatusQuery, TransferLeader, Unordered, VoteRequest, VoteResponse,
+    WatchShard, WatchedShard,
 };
 use quorate::wire::status;
 use quorate::wire::status::SentCall;
@@ -878,6 +879,7 @@ fn one_of_each_request() -> Vec<Request> {
         keys_only: false,
         read: ReadKind::Follower,
         snapshot: Some(ConsistentSnapshot { as_of: Timestamp(44), border: Some(Bytes::from_static(b"m")) }),
+        moment: ScanMoment::PerShard,
     };
     let write = |kind| Request::Keys(KeyRequest::Write(Write { id: given_id(), kind }));
     let form = FormRequest {

@@ -1,17 +1,18 @@
 //! Clients that transfer money between accounts in several shards. Every read of all accounts must have the same sum, and
-//! so must every copy at one timestamp.
+//! so must every scan and every copy at one timestamp.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::TryStreamExt as _;
 use quorate::client::Kv;
-use quorate::client::kv::{Outcome, ReadOptions, WriteOptions};
+use quorate::client::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
 use quorate::env::rng::Randomness;
 use quorate::testkit::mix::Target;
 use quorate::types::request::{Condition, Operation, Versioned};
-use quorate::types::{Key, Timestamp};
+use quorate::types::{Key, KeyRange, Timestamp};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -22,6 +23,8 @@ const BALANCE: u64 = 100;
 const CLIENTS: usize = 8;
 /// Mean pause of a client.
 const PAUSE_MS: u64 = 80;
+/// Mean pause between two scans.
+const SCAN_PAUSE_MS: u64 = 200;
 
 /// Running clients. Dropping it stops them.
 pub struct Bank {
@@ -78,6 +81,7 @@ impl Bank {
             let kv = Kv::new(copies::sender(target, client % target.addresses.len()));
             clients.spawn(transfer(kv, Arc::clone(&found)));
         }
+        clients.spawn(audit(Kv::new(copies::sender(target, 0)), Arc::clone(&found)));
         Bank { clients, found }
     }
 
@@ -123,6 +127,30 @@ async fn transfer(kv: Kv, bank: Arc<Found>) {
         let written = kv.write(conditions, operations, WriteOptions::default()).await;
         if written.is_ok_and(|written| matches!(written.outcome, Outcome::Done { .. })) {
             bank.transfers.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Scans all accounts: in one page or in several, in both directions, and with a limit that makes the node widen its search.
+async fn audit(kv: Kv, bank: Arc<Found>) {
+    loop {
+        sleep(Duration::from_millis(1 + Randomness.below(2 * SCAN_PAUSE_MS))).await;
+        let scan = ScanOptions {
+            limit: (Randomness.below(2) == 0).then_some(1_000),
+            reverse: Randomness.below(2) == 0,
+            page_keys: if Randomness.below(2) == 0 { 5 } else { 1_000 },
+            ..ScanOptions::of(KeyRange::of_prefix(b"bank/"))
+        };
+        let Ok(items) = kv.scan(scan).map_ok(|page| page.items).try_concat().await else {
+            continue;
+        };
+
+        let mut found = items.into_iter().map(|item| (item.key, item.versioned)).collect();
+        if let Some(violation) = take_accounts(&mut found) {
+            bank.violations
+                .lock()
+                .expect("nothing panics under this lock")
+                .push(format!("in a scan, {violation}"));
         }
     }
 }

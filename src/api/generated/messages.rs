@@ -496,9 +496,8 @@ pub struct ScanRequest {
     /// The consistency of the read. Default: linearizable.
     #[prost(enumeration = "ReadKind", tag = "6")]
     pub read: i32,
-    /// Continues the consistent snapshot of an earlier scan: its ScanResponse.resume_as_of. Applies to the first
-    /// shard of the range; the following shards start new snapshots. INVALID_ARGUMENT if the timestamp is older
-    /// than the history that the shard keeps (10 minutes by default). Default: a new snapshot.
+    /// Continues the consistent snapshot of an earlier scan: its ScanResponse.resume_as_of. INVALID_ARGUMENT if the timestamp is
+    /// older than the history that the shards keep (10 minutes by default). Default: a new snapshot.
     #[prost(fixed64, tag = "7")]
     pub as_of: u64,
     /// The expected cluster id, 16 bytes. A node of another cluster rejects the request. Default: not checked.
@@ -508,9 +507,9 @@ pub struct ScanRequest {
     /// limit.
     #[prost(uint64, tag = "9")]
     pub limit_bytes: u64,
-    /// Stops at the end of the first consistent snapshot, which covers one shard. ScanResponse.resume is the
-    /// rest of the range. Among very many deleted keys, it also stops when half of the call's deadline has passed; continue
-    /// with resume and resume_as_of. Default: reads the whole range.
+    /// Stops at the end of the first consistent snapshot, which covers one shard unless moment asks for more. It also stops when half
+    /// of the call's deadline has passed, as among very many deleted keys. ScanResponse.resume is the rest of the range. Default:
+    /// reads the whole range.
     #[prost(bool, tag = "14")]
     pub one_cut: bool,
     /// The keyspace of the keys: 1 to 64 characters of a-z, 0-9, dot, underscore and dash. NOT_FOUND if it does
@@ -521,12 +520,15 @@ pub struct ScanRequest {
     #[prost(bytes = "bytes", tag = "16")]
     pub resume_key: ::prost::bytes::Bytes,
     /// The end of the snapshot in as_of: ScanResponse.resume_border. It excludes keys that a merge has added to
-    /// the shard since then. Default: the end of the shard.
+    /// the shard since then. Default: the snapshot has no such end.
     #[prost(bytes = "bytes", tag = "17")]
     pub border: ::prost::bytes::Bytes,
     /// Permits an answer that is not linearizable. Cannot be combined with READ_KIND_FOLLOWER. Default: as read says.
     #[prost(message, optional, tag = "18")]
     pub freshness: ::core::option::Option<Freshness>,
+    /// Whether all shards are read at one moment. Default: see SCAN_MOMENT_UNSPECIFIED.
+    #[prost(enumeration = "ScanMoment", tag = "19")]
+    pub moment: i32,
 }
 /// One page of a scan.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -538,19 +540,18 @@ pub struct ScanResponse {
     /// error.
     #[prost(message, optional, tag = "2")]
     pub resume: ::core::option::Option<KeyRange>,
-    /// The timestamp at which this page was read. All pages of one shard have the same timestamp.
+    /// The timestamp at which this page was read. All pages of one consistent snapshot have the same timestamp.
     #[prost(fixed64, tag = "3")]
     pub as_of: u64,
     /// The replica that answered.
     #[prost(message, optional, tag = "4")]
     pub answered: ::core::option::Option<Answered>,
-    /// The snapshot with which resume continues. 0: the range is complete, or the next shard starts a new
-    /// snapshot.
+    /// The snapshot with which resume continues. 0: the range is complete, or the rest starts a new snapshot.
     #[prost(fixed64, tag = "5")]
     pub resume_as_of: u64,
-    /// Set for a hash keyspace. Keys come bucket by bucket, and in key order within a bucket. A scan of the
-    /// whole keyspace reads one consistent snapshot for each shard. A scan of a part reads these keys in every
-    /// bucket: the page is then not one consistent snapshot, and as_of is its lowest timestamp.
+    /// Set for a hash keyspace. Keys come bucket by bucket, and in key order within a bucket. A scan of a part
+    /// of the keyspace reads these keys in every bucket. Unless all shards are read at one moment, such a page is not one
+    /// consistent snapshot, and as_of is its lowest timestamp.
     #[prost(bool, tag = "6")]
     pub unordered: bool,
     /// Needed to continue a scan of a hash keyspace. Opaque.
@@ -874,6 +875,47 @@ impl Role {
         }
     }
 }
+/// At which moments a linearizable scan reads its shards. Other kinds of reads ignore it. While the cluster has a node of
+/// 0.10.0 or before, each shard is read at its own moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ScanMoment {
+    /// The default: SCAN_MOMENT_ONE, or SCAN_MOMENT_PER_SHARD if one_cut is set.
+    Unspecified = 0,
+    /// All shards at one moment, also in the calls that continue the scan. If the first page does not end the range, all shards of
+    /// the range are asked before it is returned. The scan must end within the history (10 minutes by default).
+    One = 1,
+    /// The same for a scan that is not continued once it has reached its limit of keys. It is cheaper, since a limit of up to 1,000
+    /// keys spares the shards beyond them. A call that continues it nevertheless can read another moment.
+    OneUpToLimit = 2,
+    /// Each shard at its own moment, one after the other. The scan can see a part of a write to several shards. Only each single
+    /// shard must be read within the history.
+    PerShard = 3,
+}
+impl ScanMoment {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SCAN_MOMENT_UNSPECIFIED",
+            Self::One => "SCAN_MOMENT_ONE",
+            Self::OneUpToLimit => "SCAN_MOMENT_ONE_UP_TO_LIMIT",
+            Self::PerShard => "SCAN_MOMENT_PER_SHARD",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SCAN_MOMENT_UNSPECIFIED" => Some(Self::Unspecified),
+            "SCAN_MOMENT_ONE" => Some(Self::One),
+            "SCAN_MOMENT_ONE_UP_TO_LIMIT" => Some(Self::OneUpToLimit),
+            "SCAN_MOMENT_PER_SHARD" => Some(Self::PerShard),
+            _ => None,
+        }
+    }
+}
 /// Generated client implementations.
 pub mod kv_client {
     #![allow(
@@ -1094,8 +1136,8 @@ pub mod kv_client {
             self.inner.unary(req, path, codec).await
         }
         /// Reads a range in key order, in pages, as fast as the client receives them. Keys of a hash keyspace are
-        /// not in key order (ScanResponse.unordered). Each shard is read from one consistent snapshot; the next
-        /// shard starts a new snapshot. A key that exists during the whole scan is returned exactly once, even if
+        /// not in key order (ScanResponse.unordered). A linearizable scan reads all its shards at one moment: see
+        /// ScanMoment. A key that exists during the whole scan is returned exactly once, even if
         /// shards are split or merged. After an error, the pages received so far are complete: continue from the
         /// last one.
         pub async fn scan(
@@ -1279,8 +1321,8 @@ pub mod kv_server {
             + std::marker::Send
             + 'static;
         /// Reads a range in key order, in pages, as fast as the client receives them. Keys of a hash keyspace are
-        /// not in key order (ScanResponse.unordered). Each shard is read from one consistent snapshot; the next
-        /// shard starts a new snapshot. A key that exists during the whole scan is returned exactly once, even if
+        /// not in key order (ScanResponse.unordered). A linearizable scan reads all its shards at one moment: see
+        /// ScanMoment. A key that exists during the whole scan is returned exactly once, even if
         /// shards are split or merged. After an error, the pages received so far are complete: continue from the
         /// last one.
         async fn scan(

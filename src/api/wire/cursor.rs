@@ -67,6 +67,17 @@ impl Cursor {
         self
     }
 
+    /// The timestamp of the snapshot that it continues; 0 without one.
+    pub fn as_of(&self) -> u64 {
+        self.last.resume_as_of
+    }
+
+    /// The same position, in the snapshot of all shards at this timestamp.
+    pub fn with_as_of(mut self, as_of: u64) -> Cursor {
+        self.last.resume_as_of = as_of;
+        self
+    }
+
     /// The request that continues here.
     pub fn request(&self, parts: &[KeyRange], scan: v1::ScanRequest) -> v1::ScanRequest {
         let v1::ScanResponse { resume, resume_as_of: as_of, resume_key, resume_border: border, .. } =

@@ -7,7 +7,7 @@ use crate::types::key::Anchor;
 use crate::types::request::{KeyVersion, ReadKind};
 use crate::types::{Key, KeyRange, Timestamp};
 
-/// Reads one page of a range in key order. A page never spans two shards.
+/// Reads one page of a range in key order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Scan {
     pub range: KeyRange,
@@ -23,16 +23,29 @@ pub struct Scan {
     pub read: ReadKind,
     /// The consistent snapshot to continue. `None`: starts a new one.
     pub snapshot: Option<ConsistentSnapshot>,
+    /// Only the node that a client has asked looks at it.
+    pub moment: ScanMoment,
 }
 
-/// A consistent snapshot of one shard, read in pages. Keys that a merge adds to the shard later are not part
+/// At which moments a linearizable scan reads its shards.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ScanMoment {
+    /// All shards at one moment, also in later pages.
+    One,
+    /// The same, but no page follows if this one has `keys_max` keys. So shards beyond them need not be asked.
+    OneUpToLimit,
+    /// Each shard at its own moment. A page never spans two shards.
+    PerShard,
+}
+
+/// A consistent snapshot, read in pages. If it is that of one shard, keys that a merge adds to the shard later are not part
 /// of it: `border` excludes them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConsistentSnapshot {
     /// The timestamp of the snapshot.
     pub as_of: Timestamp,
     /// The stored key (with its keyspace prefix) at which the snapshot ends, or starts when scanning in
-    /// reverse. `None`: at the bound of the shard.
+    /// reverse. `None`: at the end of the range, or with [`ScanMoment::PerShard`] at the bound of the shard.
     pub border: Option<Key>,
 }
 

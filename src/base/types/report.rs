@@ -54,6 +54,8 @@ pub const FEATURE_LEVEL: u32 = 11;
 pub const FEATURE_LEVEL_MIN: u32 = 7;
 /// The first release with [`FEATURE_LEVEL_MIN`]. It has no version number of its own.
 pub const RELEASE_MIN: &str = "8c7a7db";
+/// The first feature level whose nodes continue a scan at one moment in all shards.
+pub const SCAN_MOMENT_FEATURE_LEVEL: u32 = 11;
 /// The first feature level with range intents.
 pub const RANGE_FEATURE_LEVEL: u32 = 8;
 /// The first feature level with read replicas. Earlier programs would make them voters.

@@ -7,7 +7,7 @@ use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::cursor;
-use quorate_api::wire::request::{ConsistentSnapshot, KeyRequest, Page, Scan};
+use quorate_api::wire::request::{ConsistentSnapshot, KeyRequest, Page, Scan, ScanMoment};
 use quorate_base::types::request::KeyValue;
 use quorate_base::types::{Key, KeyRange, Timestamp, Ttl};
 
@@ -60,10 +60,10 @@ impl fmt::Display for Cursor {
 
 impl Kv {
     /// Reads a range in key order, page by page. A page is requested after the previous one was consumed, so
-    /// memory contains only one. All pages of one shard are from one moment; each shard has its own. A key
-    /// that exists during the whole scan is returned exactly once, even if shards are split meanwhile. After
-    /// an error the stream ends, and all keys before it have been returned. In a hash keyspace, keys are
-    /// returned bucket by bucket ([`Page::unordered`]).
+    /// memory contains only one. A linearizable scan reads all shards at one moment, and fails with [`Error::is_history_lost`] if it
+    /// takes longer than they keep their history: see [`Kv::per_shard`]. A key that exists during the whole scan is returned exactly
+    /// once, even if shards are split meanwhile. After an error the stream ends, and all keys before it have been returned. In a
+    /// hash keyspace, keys are returned bucket by bucket ([`Page::unordered`]).
     pub fn scan(&self, scan: ScanOptions) -> BoxStream<'static, Result<Page>> {
         self.scan_from(scan, None, None)
     }
@@ -81,7 +81,8 @@ impl Kv {
     }
 
     /// Reads [`ScanOptions::limit`] keys, or 100, from the start of the range or from the cursor of the page before.
-    /// A cursor is safe in a URL, and never expires: each page shows the keys as they are then. Cancel-safe.
+    /// A cursor is safe in a URL, and never expires. So each page is from one moment, but not from that of the page before. A key that
+    /// exists all the time is on exactly one page. Cancel-safe.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a cursor that is damaged, or would lead out of the range.
@@ -104,7 +105,7 @@ impl Kv {
         Ok(all)
     }
 
-    /// The number of keys in a range. It reads them all, without their values. Cancel-safe.
+    /// The number of keys in a range. It scans them all, without their values. Cancel-safe.
     pub async fn count(&self, range: KeyRange, options: ReadOptions) -> Result<u64> {
         let pages = self.scan(ScanOptions { keys_only: true, options, ..ScanOptions::of(range) });
         pages.try_fold(0, |count, page| async move { Ok(count + page.items.len() as u64) }).await
@@ -147,7 +148,7 @@ struct ScanState {
     range: KeyRange,
     /// `None`: the scan has no limit.
     keys_left: Option<u64>,
-    /// The timestamp for all shards. `None`: each shard has its own.
+    /// The timestamp for all shards, if the caller has chosen it.
     at: Option<Timestamp>,
     snapshot: Option<ConsistentSnapshot>,
     resume: Option<Key>,
@@ -171,6 +172,7 @@ impl ScanState {
             keys_only: self.scan.keys_only,
             read: self.kv.read_kind(self.scan.options.read),
             snapshot: self.snapshot.take(),
+            moment: self.moment(),
         };
         let request = KeyRequest::scan(scan).within(self.kv.keyspace_position(self.resume.take()));
         let page = self.kv.sender.send(request, self.scan.options.deadline).await?;
@@ -191,5 +193,15 @@ impl ScanState {
             None => false,
         };
         Ok(Some((page, has_more)))
+    }
+
+    fn moment(&self) -> ScanMoment {
+        if self.kv.scans_per_shard || self.at.is_some() {
+            ScanMoment::PerShard
+        } else if self.keys_left.is_some_and(|left| left <= self.scan.page_keys.into()) {
+            ScanMoment::OneUpToLimit
+        } else {
+            ScanMoment::One
+        }
     }
 }

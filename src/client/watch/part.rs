@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use quorate_api::error::Result;
 use quorate_api::wire::request::{KeyRequest, Page};
-use quorate_base::types::read::{ConsistentSnapshot, Scan, WatchShard, WatchedShard};
+use quorate_base::types::read::{ConsistentSnapshot, Scan, ScanMoment, WatchShard, WatchedShard};
 use quorate_base::types::request::{KeyVersion, ReadKind};
 use quorate_base::types::{Key, KeyRange, Timestamp};
 
@@ -181,6 +181,7 @@ impl Reader {
             keys_only: false,
             read: ReadKind::Linearizable,
             snapshot: snapshot.as_ref().map(|(snapshot, _)| snapshot.clone()),
+            moment: ScanMoment::PerShard,
         };
         let resume = if *is_hash && !next.is_empty() { Some(next.clone()) } else { None };
 

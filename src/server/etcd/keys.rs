@@ -9,7 +9,9 @@ use tracing::warn;
 use quorate_api::error::{Error, Result};
 use quorate_api::etcd::names;
 use quorate_api::wire::request::TypedRequest;
-use quorate_api::wire::request::{ConsistentSnapshot, Get, KeyRequest, Page, Scan, WatchShard, WatchedShard};
+use quorate_api::wire::request::{
+    ConsistentSnapshot, Get, KeyRequest, Page, Scan, ScanMoment, WatchShard, WatchedShard,
+};
 use quorate_base::env::clock::Clock;
 use quorate_base::env::rng::Randomness;
 use quorate_base::types::keyspace::Keyspace;
@@ -296,6 +298,7 @@ pub(super) fn scan(range: KeyRange, keys_max: u32, bytes_max: u32, as_of: Option
         keys_only: false,
         read: ReadKind::Linearizable,
         snapshot: as_of.map(ConsistentSnapshot::at),
+        moment: ScanMoment::PerShard,
     }
 }
 

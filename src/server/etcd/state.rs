@@ -6,7 +6,7 @@ use quorate_api::error::{Error, Result};
 use quorate_api::etcd::names;
 use quorate_api::etcd::overlay::{Found, View};
 use quorate_api::etcd::txn::History;
-use quorate_api::wire::request::{ConsistentSnapshot, Scan};
+use quorate_api::wire::request::{ConsistentSnapshot, Scan, ScanMoment};
 use quorate_base::types::keyspace::Keyspace;
 use quorate_base::types::request::{ReadKind, Versioned};
 use quorate_base::types::{Key, KeyRange, Timestamp, Value};
@@ -65,6 +65,7 @@ impl AppliedState {
             keys_only: false,
             read: ReadKind::Follower,
             snapshot: self.as_of.map(ConsistentSnapshot::at),
+            moment: ScanMoment::PerShard,
         }
     }
 }

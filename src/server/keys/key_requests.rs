@@ -6,7 +6,7 @@
 //! A request whose shard has lost its majority fails at once, and so do those that wait at that moment.
 //!
 //! A batch read sends requests to all its shards, until none of its keys has changed meanwhile. A scan is answered by one
-//! shard, and the caller continues with the rest of the range.
+//! shard, and `scan_driver.rs` or the caller continues with the rest of the range.
 
 use std::collections::BTreeMap;
 use std::future::{pending, ready};
@@ -21,7 +21,7 @@ use quorate_api::error::{Error, Result};
 use quorate_api::wire::convert::kv::check_batch_answer;
 use quorate_api::wire::request::{
     BatchGet, ConsistentSnapshot, Get, HoldAction, HoldKeys, InternalRequest, KeyRequest, KeyResponse,
-    ReadChanges, Scan, TypedRequest,
+    ReadChanges, Scan, ScanMoment, TypedRequest,
 };
 use quorate_base::env::rng::Randomness;
 use quorate_base::env::sync::Locked;
@@ -229,6 +229,7 @@ async fn number_at(host: &Host, key: &Key, version: Timestamp, context: Context<
         keys_only: false,
         read: ReadKind::Linearizable,
         snapshot: Some(ConsistentSnapshot::at(version)),
+        moment: ScanMoment::PerShard,
     };
     let (request, answer_of) = KeyRequest::scan(scan).split();
     let page = repeat(Repeatable::Read, context, pending(), || attempt(host, &request, context)).await;

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use quorate_api::error::{Error, Result};
 use quorate_api::etcd::names;
 use quorate_api::etcd::native::{ChangesEtcdKeys, may_touch, stop_before};
-use quorate_api::wire::request::{KeyRequest, KeyResponse, KeyspaceRequest, Page, Scan};
+use quorate_api::wire::request::{KeyRequest, KeyResponse, KeyspaceRequest, Page, Scan, ScanMoment};
 use quorate_base::types::bucket_scan::BucketScan;
 use quorate_base::types::keyspace::{Definition, Keyspace, Layout};
 use quorate_base::types::overview::Arrangement;
@@ -20,10 +20,12 @@ use quorate_cluster::node::members::access::Subject;
 
 use crate::access::rights::check_range;
 use crate::host::{ClusterView, Host};
-use crate::keys::key_history;
 use crate::keys::key_requests::{ask_keys, serve_keys};
 use crate::keys::keyspace::{BucketPage, KeyMapper, resume_of};
+use crate::keys::scan_cut::Cut;
+use crate::keys::scan_driver::{Plan, read_shard};
 use crate::keys::standby::is_copied_keyspace;
+use crate::keys::{key_history, scan_driver};
 use crate::request::context::Context;
 
 /// Buckets that one scan reads concurrently.
@@ -241,7 +243,7 @@ async fn scan_ordered(
     }
     mapper.check_range(&scan.range)?;
     let range = mapper.0.stored_range(&scan.range);
-    let page = read(host, Scan { range, ..scan }, context).await?;
+    let page = scan_driver::serve(host, Scan { range, ..scan }, context).await?;
     Ok(mapper.ordered(page))
 }
 
@@ -257,20 +259,36 @@ async fn scan_hash(
     let Some(walk) = BucketScan::new(keyspace, &requested, scan.reverse) else {
         return Err(Error::Internal("an ordered keyspace has no buckets".to_owned()));
     };
-    if !walk.is_whole() && scan.snapshot.is_some() {
-        let reason = "a scan of a key range in a hash keyspace cannot continue a consistent snapshot; start a new scan";
-        return Err(Error::invalid("as_of", reason));
+    let range = next_span(keyspace, &walk, resume.as_ref());
+    if walk.is_whole() || range.is_empty() {
+        let page = scan_driver::serve(host, Scan { range, ..scan }, context).await?;
+        return Ok(mapper.whole(&walk, page));
     }
-    if !walk.is_whole() {
-        let mut bucket_page = BucketPage::new(mapper, &walk, &scan, resume.clone());
-        read_buckets(host, &mut bucket_page, &scan, context).await?;
-        if let Some(page) = bucket_page.end(&requested) {
-            return Ok(page);
+
+    let scan = &scan;
+    let walk = &walk;
+    let resume = &resume;
+    let read = |cut: Option<Cut>| {
+        Box::pin(async move {
+            let mut bucket_page = BucketPage::new(mapper, walk, scan, resume.clone());
+            read_buckets(host, &mut bucket_page, scan, cut.as_ref(), context).await?;
+            bucket_page.end(&scan.range).ok_or_else(|| Error::Internal("no bucket was read".to_owned()))
+        })
+    };
+
+    // Every shard of the keyspace has some of the keys.
+    let stored = Scan { range: keyspace.range(), ..scan.clone() };
+    match Plan::of(host, &stored) {
+        Plan::Begin => {
+            scan_driver::begin(host, &stored, Some(usize::MAX), context, |cut| read(Some(cut))).await
+        }
+        Plan::Continue(at) => scan_driver::read_lasting(at, |cut| read(Some(cut))).await,
+        Plan::PerShard if scan.snapshot.is_none() => read(None).await,
+        Plan::PerShard => {
+            let reason = "a scan of a key range in a hash keyspace cannot continue the snapshot of one shard; start a new scan";
+            Err(Error::invalid("as_of", reason))
         }
     }
-    let range = next_span(keyspace, &walk, resume.as_ref());
-    let page = read(host, Scan { range, ..scan }, context).await?;
-    Ok(mapper.whole(&walk, page))
 }
 
 /// Reads the same key range in several buckets at a time, until the page is full or half of the time is over.
@@ -278,6 +296,7 @@ async fn read_buckets(
     host: &Host,
     bucket_page: &mut BucketPage<'_>,
     scan: &Scan,
+    cut: Option<&Cut>,
     context: Context<'_>,
 ) -> Result<()> {
     let half = context.left() / 2;
@@ -291,7 +310,7 @@ async fn read_buckets(
         // Dropped when the page is full, so that the other buckets take no memory.
         let mut parts = FuturesOrdered::new();
         for span in &spans {
-            parts.push_back(read(host, Scan { range: span.clone(), ..scan.clone() }, context));
+            parts.push_back(read_shard(host, Scan { range: span.clone(), ..scan.clone() }, cut, context));
         }
         for span in &spans {
             let page = parts.next().await.expect("each span has a read");
@@ -318,10 +337,6 @@ fn next_span(keyspace: &Keyspace, walk: &BucketScan<'_>, resume: Option<&Key>) -
         let start = keyspace.range().start;
         KeyRange { end: Some(start.clone()), start }
     })
-}
-
-async fn read(host: &Host, scan: Scan, context: Context<'_>) -> Result<Page> {
-    ask_keys(host, KeyRequest::scan(scan), context).await
 }
 
 /// Sends an administrator's change to placement. Checks first whether a keyspace has keys, which placement
@@ -410,8 +425,9 @@ pub(crate) async fn has_keys(host: &Host, range: KeyRange, context: Context<'_>)
             keys_only: true,
             read: ReadKind::Linearizable,
             snapshot: None,
+            moment: ScanMoment::PerShard,
         };
-        let page = read(host, scan, context).await?;
+        let page = read_shard(host, scan, None, context).await?;
         if !page.items.is_empty() {
             return Ok(true);
         }

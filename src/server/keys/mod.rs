@@ -1,6 +1,7 @@
 //! Answers requests for keys, in any shard and keyspace.
 
 pub(crate) mod scan_part;
+pub(crate) mod scan_cut;
 pub(crate) mod keyspace;
 pub(crate) mod transactions;
 pub(crate) mod watch_shard;
@@ -8,5 +9,6 @@ pub(crate) mod expiry;
 pub(crate) mod sizes;
 pub(crate) mod key_requests;
 pub(crate) mod key_history;
+pub(crate) mod scan_driver;
 pub(crate) mod standby;
 pub(crate) mod keyspace_driver;

@@ -68,6 +68,7 @@ pub(crate) fn combined_changes(requested: &KeyRange, shard: &KeyRange, page: Cha
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quorate_base::types::read::ScanMoment;
     use quorate_base::types::request::{Answered, ReadKind};
     use quorate_base::types::shard::Epoch;
     use quorate_base::types::{Key, ReplicaId, ShardId, Timestamp};
@@ -97,6 +98,7 @@ mod tests {
             keys_only: false,
             read: ReadKind::Linearizable,
             snapshot: None,
+            moment: ScanMoment::PerShard,
         }
     }
 

@@ -4,7 +4,7 @@
 //! often show the difference. A repetition must never be refused, so whatever cannot be read proves nothing: keys of other
 //! shards, undecided writes and collected versions. Conditions leave no trace.
 
-use quorate_base::types::read::{ConsistentSnapshot, Scan};
+use quorate_base::types::read::{ConsistentSnapshot, Scan, ScanMoment};
 use quorate_base::types::request::{KeyVersion, Mutation, ReadKind, Write, WriteAnswer, WriteKind};
 use quorate_base::types::{Key, KeyRange, Timestamp, number};
 
@@ -70,6 +70,7 @@ impl ShardReader {
             keys_only: false,
             read: ReadKind::Follower,
             snapshot: Some(ConsistentSnapshot::at(at)),
+            moment: ScanMoment::PerShard,
         };
         let mut page = self.scan(&scan).ok()?.value;
         Some(page.items.pop().map(|item| KeyVersion {

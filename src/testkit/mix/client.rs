@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use quorate_api::error::{Effect, Result};
-use quorate_api::wire::request::{Get, KeyRequest, Page, Scan, TypedRequest};
+use quorate_api::wire::request::{Get, KeyRequest, Page, Scan, ScanMoment, TypedRequest};
 use quorate_base::types::request::{
     Answered, KeyCondition, Mutation, ReadKind, Requirement, StoredValue, Versioned, Write, WriteAnswer,
     WriteKind,
@@ -349,6 +349,7 @@ impl Client {
             keys_only: false,
             read: ReadKind::Linearizable,
             snapshot: None,
+            moment: ScanMoment::PerShard,
         };
         let mut answer = Answer::Unknown;
         for _ in 0..PAGES_MAX {

@@ -161,7 +161,7 @@ async fn take_changed(kv: &Kv, batch: &mut Vec<Replacement>, deadline: Duration)
     let range = KeyRange { start: first.record.key.clone(), end: KeyRange::of_key(&last.record.key).end };
     let mut options = ScanOptions { keys_only: true, ..ScanOptions::of(range) };
     options.options.deadline = Some(deadline);
-    let (mut pages, mut versions) = (kv.scan(options), vec![Timestamp::ZERO; batch.len()]);
+    let (mut pages, mut versions) = (kv.per_shard().scan(options), vec![Timestamp::ZERO; batch.len()]);
     while let Some(page) = pages.try_next().await? {
         for item in page.items {
             if let Ok(index) = batch.binary_search_by(|it| it.record.key.cmp(&item.key)) {

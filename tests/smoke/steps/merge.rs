@@ -18,7 +18,7 @@ use quorate::types::request::{ReadKind, Write};
 use quorate::types::{Key, KeyRange, NodeId, ReplicaId, ShardId, shard};
 use quorate::wire::request::{
     InternalRequest, InternalResponse, KeyRequest, KeyResponse, MembershipStatus, ReplicaName, Request,
-    Response, Scan,
+    Response, Scan, ScanMoment,
 };
 
 use super::cases::{CrashScenario, crash_at_every_step, run_test};
@@ -318,6 +318,7 @@ fn a_scan_during_a_merge_returns_all_earlier_writes() {
             keys_only: true,
             read: ReadKind::Linearizable,
             snapshot,
+            moment: ScanMoment::PerShard,
         };
         let left = scenario.cluster.replica(leader, SHARD).unwrap();
         let range = left.reader().descriptor().range;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate::env::rng::Randomness;
 use quorate::types::request::{Mutation, ReadKind, Write, WriteKind};
 use quorate::types::{Key, KeyRange, RequestId, Timestamp};
-use quorate::wire::request::{KeyRequest, KeyResponse, Page, Request, Response, Scan};
+use quorate::wire::request::{KeyRequest, KeyResponse, Page, Request, Response, Scan, ScanMoment};
 
 use super::cases::run_test;
 use super::cluster::{NODES, TestCluster};
@@ -38,6 +38,7 @@ async fn next_page(cluster: &TestCluster, node: usize, earlier: Option<Page>) ->
         keys_only: false,
         read: ReadKind::Linearizable,
         snapshot,
+        moment: ScanMoment::PerShard,
     };
     match cluster.ask_from(node, Request::Keys(KeyRequest::Scan(scan))).await {
         Response::Keys(KeyResponse::Scan(page)) => page,

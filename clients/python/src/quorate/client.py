@@ -121,11 +121,16 @@ class Client(BaseClient[Driver]):
         limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
+        per_shard: bool = False,
         **consistency: Unpack[Consistency],
     ) -> Iterator[Entry]:
-        """Reads the keys with a prefix, or from `start` to before `end`. Each shard is read at one moment."""
-        span = arguments.key_range(prefix, start, end)
-        return self._entries(Scan(self._keys, span, read_mode(**consistency), limit, reverse, keys_only))
+        """Reads the keys with a prefix, or from `start` to before `end`, all at one moment.
+
+        Raises `HistoryLost` if that takes longer than the history is kept. With `per_shard`, each shard has
+        its own moment.
+        """
+        span, mode = arguments.key_range(prefix, start, end), read_mode(**consistency)
+        return self._entries(Scan(self._keys, span, mode, limit, reverse, keys_only, per_shard))
 
     def page(
         self,
@@ -137,6 +142,7 @@ class Client(BaseClient[Driver]):
         cursor: str | None = None,
         reverse: bool = False,
         keys_only: bool = False,
+        per_shard: bool = False,
         **consistency: Unpack[Consistency],
     ) -> Page:
         """Reads `limit` keys of a range. For the next page, repeat the call with the `cursor` of this one.
@@ -144,7 +150,8 @@ class Client(BaseClient[Driver]):
         A cursor may come from an untrusted user: one that is damaged or leaves the range raises `Invalid`.
         """
         span, mode = arguments.key_range(prefix, start, end), read_mode(**consistency)
-        return self._driver.run(read_page(self._keys, span, mode, limit, cursor, reverse, keys_only))
+        steps = read_page(self._keys, span, mode, limit, cursor, reverse, keys_only, per_shard)
+        return self._driver.run(steps)
 
     def count(
         self,
@@ -152,11 +159,12 @@ class Client(BaseClient[Driver]):
         prefix: Data | None = None,
         start: Data | None = None,
         end: Data | None = None,
+        per_shard: bool = False,
         **consistency: Unpack[Consistency],
     ) -> int:
-        """The number of keys in a range. It reads all of them, without their values."""
+        """The number of keys in a range. It scans all of them, without their values."""
         span = arguments.key_range(prefix, start, end)
-        return self._driver.run(count_keys(self._keys, span, read_mode(**consistency)))
+        return self._driver.run(count_keys(self._keys, span, read_mode(**consistency), per_shard))
 
     def history(self, key: Data, *, limit: int | None = None) -> History:
         """Reads the versions of a key that the cluster still has, or the newest `limit` of them."""

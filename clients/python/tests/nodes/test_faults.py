@@ -175,7 +175,7 @@ def test_scan_returns_each_key_once_while_its_node_is_killed(cluster, connect, n
         clients[0].write(ops.put(key, "old") for key in keys[start : start + 550])
     scans = [db.scan(start=keys[0], end=keys[-1] + b"\0") for db in clients]
     beginnings = [list(islice(scan, 10)) for scan in scans]
-    clients[0].put(keys[1050], "after the snapshot of its shard")
+    clients[0].write(ops.put(key, "after the moment of the scans") for key in (keys[1050], keys[-1]))
     cluster.nodes[0].kill()
     for beginning, scan in zip(beginnings, scans, strict=True):
         assert [(entry.key, entry.text) for entry in [*beginning, *scan]] == [(key, "old") for key in keys]

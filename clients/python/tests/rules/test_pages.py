@@ -20,7 +20,7 @@ SPAN = key_range(None, "b", "m")
 
 
 def read(script, cursor=None, limit=3):
-    return script.run(read_page(script.keys, SPAN, LINEARIZABLE, limit, cursor, False, False))
+    return script.run(read_page(script.keys, SPAN, LINEARIZABLE, limit, cursor, False, False, False))
 
 
 def cursor_of(part=b"\0", **fields):
@@ -69,7 +69,7 @@ def test_wrong_cursor_is_invalid(name):
 
 def test_count_reads_all_pages_without_values():
     script = Script(page("bc", resume=rest(b"d")), page(resume=rest(b"e")), page("e"))
-    assert script.run(count_keys(script.keys, SPAN, LINEARIZABLE)) == 3
+    assert script.run(count_keys(script.keys, SPAN, LINEARIZABLE, per_shard=False)) == 3
     assert all(request.keys_only for request in script.requests)
 
 

@@ -17,6 +17,7 @@ from quorate.v1.kv_pb2 import (
     GetResponse,
     KeyHistoryResponse,
     KeyRange,
+    ScanMoment,
     ScanResponse,
 )
 
@@ -27,8 +28,8 @@ def page(*keys, **fields):
     return [ScanResponse(items=[{"key": key} for key in keys], **fields)]
 
 
-def scan_keys(script, limit=None, mode=LINEARIZABLE):
-    scan, keys = Scan(script.keys, KeyRange(end=b"z"), mode, limit, False, False), []
+def scan_keys(script, limit=None, mode=LINEARIZABLE, per_shard=False):
+    scan, keys = Scan(script.keys, KeyRange(end=b"z"), mode, limit, False, False, per_shard), []
     while not scan.is_complete:
         keys += [entry.key for entry in script.run(scan.next_page())]
     return keys
@@ -55,6 +56,16 @@ def test_scan_continues_with_all_resume_fields_and_the_rest_of_its_limit():
     assert scan_keys(script, limit=3) == [b"a", b"b", b"c"]
     sent = [(each.range, each.as_of, each.border, each.resume_key, each.limit) for each in script.requests]
     assert sent[1:] == [(rest, 5, b"m", b"r", 1), (rest, 5, b"m", b"r", 1), (rest, 0, b"", b"", 1)]
+
+
+@pytest.mark.parametrize(
+    ("limit", "per_shard", "moment"),
+    [(None, False, "ONE"), (1001, False, "ONE"), (1000, False, "ONE_UP_TO_LIMIT"), (5, True, "PER_SHARD")],
+)
+def test_scan_asks_for_one_moment_and_says_when_its_limit_ends_it(limit, per_shard, moment):
+    script = Script(page(b"a"))
+    scan_keys(script, limit, per_shard=per_shard)
+    assert ScanMoment.Name(script.requests[0].moment) == f"SCAN_MOMENT_{moment}"
 
 
 def test_scan_with_the_limit_zero_reads_nothing():

@@ -217,7 +217,7 @@ def test_client_does_not_return_from_a_promoted_standby_to_its_source():
 
 def test_scan_does_not_continue_in_another_cluster():
     script = Script([ScanResponse(resume={"start": b"m"})])
-    scan = Scan(script.keys, KeyRange(), LINEARIZABLE, None, reverse=False, keys_only=False)
+    scan = Scan(script.keys, KeyRange(), LINEARIZABLE, None, reverse=False, keys_only=False, per_shard=False)
     script.run(scan.next_page())
     script.clusters = dict.fromkeys("abc", OTHER_CLUSTER)
     with pytest.raises(quorate.HistoryLost):

@@ -23,8 +23,8 @@ use crate::error::Error;
 use crate::wire::convert::{KEYS_MAX, admin, cluster, kv, placement, transport};
 use crate::wire::decode_any;
 use crate::wire::request::{
-    AppendRequest, AppendResponse, BatchGet, ConsistentSnapshot, Get, Page, Route, Scan, SplitShard,
-    Unordered,
+    AppendRequest, AppendResponse, BatchGet, ConsistentSnapshot, Get, Page, Route, Scan, ScanMoment,
+    SplitShard, Unordered,
 };
 
 /// Encodes and decodes a message.
@@ -128,6 +128,7 @@ fn scan() -> impl Strategy<Value = Scan> {
         keys_only: flags.1,
         read,
         snapshot,
+        moment: ScanMoment::PerShard,
     })
 }
 

@@ -46,7 +46,7 @@ impl BatchGet {
     }
 }
 
-/// One page of a scan. A range over several shards is read from one consistent snapshot per shard, in order.
+/// One page of a scan.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Page {
     /// The keys found.
@@ -57,8 +57,8 @@ pub struct Page {
     pub rest: Option<KeyRange>,
     /// The timestamp at which this page was read.
     pub as_of: Timestamp,
-    /// The snapshot with which `rest` continues. `None`: nothing is left, or the next shard starts a new
-    /// snapshot.
+    /// The snapshot with which `rest` continues. `None`: nothing is left, the scan has reached its limit, or the next shard
+    /// starts a new snapshot.
     pub rest_snapshot: Option<ConsistentSnapshot>,
     /// The replica that answered.
     pub answered: Answered,

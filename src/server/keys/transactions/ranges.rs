@@ -11,7 +11,7 @@ use futures::future::try_join_all;
 use tokio::time::{Instant, timeout_at};
 
 use quorate_api::error::{Error, Result};
-use quorate_api::wire::request::{KeyRequest, Page, Scan, StepRequest};
+use quorate_api::wire::request::{KeyRequest, Page, Scan, ScanMoment, StepRequest};
 use quorate_base::types::key::merged;
 use quorate_base::types::keyspace::in_etcd_keyspace;
 use quorate_base::types::report::RANGE_FEATURE_LEVEL;
@@ -174,6 +174,7 @@ pub(super) async fn first_keys(
         keys_only: true,
         read: ReadKind::Linearizable,
         snapshot: None,
+        moment: ScanMoment::PerShard,
     };
     let (scan, context) = (&scan, Context::of_node(&host.cluster.access, until));
     let here = |replica: Replica| async move {

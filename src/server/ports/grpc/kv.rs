@@ -17,7 +17,7 @@ use quorate_api::wire::convert::kv;
 use quorate_api::wire::convert::kv::WholeScan;
 use quorate_api::wire::proto::v1;
 use quorate_api::wire::proto::v1::kv_server::Kv;
-use quorate_api::wire::request::{KeyRequest, KeyspacePosition, Page};
+use quorate_api::wire::request::{KeyRequest, KeyspacePosition, Page, ScanMoment};
 use quorate_base::types::ClusterId;
 use quorate_client::WatchOptions;
 
@@ -205,7 +205,7 @@ impl Pages {
             };
 
             // Millions of deleted keys can take longer than one call. A caller of single snapshots continues anyway.
-            let ends_early = whole.one_snapshot && page.items.is_empty() && self.is_half_of_time_over();
+            let ends_early = whole.one_snapshot && self.is_half_of_time_over();
             self.left = if ends_early { None } else { rest_of(whole, &page) };
             self.keyspace_position.resume = page.unordered.as_ref().and_then(|it| it.resume.clone());
             if self.left.is_none() || !page.items.is_empty() {
@@ -218,6 +218,10 @@ impl Pages {
         let mut scan = whole.scan.clone();
         scan.keys_max = scan.keys_max.min(PAGE_KEYS_MAX);
         scan.bytes_max = scan.bytes_max.min(PAGE_BYTES_MAX);
+        if scan.moment == ScanMoment::OneUpToLimit && whole.keys_max > PAGE_KEYS_MAX.into() {
+            scan.moment = ScanMoment::One;
+        }
+
         let deadline = Some(self.time_left()?);
         let caller = CallContext { deadline, ..self.caller.clone() };
         let request = KeyRequest::scan(scan).within(self.keyspace_position.clone());
@@ -251,7 +255,7 @@ fn rest_of(mut whole: WholeScan, page: &Page) -> Option<WholeScan> {
     let sizes = page.items.iter().map(|item| item.key.len() + item.versioned.value.len());
     let bytes = sizes.sum::<usize>() as u64;
     let is_end_of_snapshot = page.rest_snapshot.is_none();
-    // A page that ends before the shard does and has fewer keys than allowed was limited by its size.
+    // A page that ends before its snapshot does and has fewer keys than allowed was limited by its size.
     let cut_by_bytes =
         !is_end_of_snapshot && u64::from(PAGE_BYTES_MAX) >= whole.bytes_max && keys < PAGE_KEYS_MAX.into();
     whole.keys_max = whole.keys_max.saturating_sub(keys);

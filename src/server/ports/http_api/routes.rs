@@ -244,13 +244,21 @@ impl<'a> Call<'a> {
 
     async fn scan(mut self) -> Result<Response, Refusal> {
         let range = self.query.range()?.unwrap_or(KeyRange::ALL);
-        let (mut parts, scan) = (self.parts(range), self.scan_options()?);
+        let is_fresh = self.query.flag("fresh")?;
+        let (mut parts, scan) = (self.parts(range.clone()), self.scan_options(is_fresh)?);
         if scan.reverse {
             parts.reverse();
         }
-        let cursor = self.query.text("cursor")?.map(|text| Cursor::decode(&text, &parts)).transpose()?;
-        let cursor = if self.query.flag("fresh")? { cursor.map(Cursor::into_fresh) } else { cursor };
-        let (mut next, mut items) = (Some(cursor.unwrap_or_default()), Vec::new());
+        let cursor = match self.query.text("cursor")? {
+            Some(text) if is_fresh => Cursor::decode(&text, &parts)?.into_fresh(),
+            Some(text) => Cursor::decode(&text, &parts)?,
+            None if parts.len() > 1 && has_one_moment(&scan) => {
+                self.first_cursor(&range, &parts, &scan).await?
+            }
+            None => Cursor::default(),
+        };
+
+        let (mut next, mut items) = (Some(cursor), Vec::new());
         let (mut limit, mut limit_bytes) = (scan.limit, SCAN_BYTES_MAX);
         let (budgets, mut claims) = (self.kv.budgets(), Vec::new());
         while let Some(cursor) = next.take_if(|_| limit > 0 && limit_bytes > 0) {
@@ -272,19 +280,64 @@ impl<'a> Call<'a> {
                     break;
                 }
             }
+
+            let keeps_moment = last.resume.is_none() && has_one_moment(&scan);
             next = cursor.after(&parts, last);
+            if keeps_moment {
+                next = next.map(|next_part| next_part.with_as_of(cursor.as_of()));
+            }
         }
         Ok(json_response(json!({ "items": items, "next": next.map(|next| next.encode()) })))
     }
 
-    fn scan_options(&mut self) -> Result<v1::ScanRequest> {
+    /// The start of a range with two parts. The lower part is empty in most clusters. Otherwise both need a common moment.
+    async fn first_cursor(
+        &self,
+        range: &KeyRange,
+        parts: &[KeyRange],
+        scan: &v1::ScanRequest,
+    ) -> Result<Cursor, Refusal> {
+        let lower = self.first_key(&parts[usize::from(scan.reverse)], v1::ScanMoment::PerShard).await?;
+        if !lower.items.is_empty() {
+            let whole = self.first_key(range, v1::ScanMoment::One).await?;
+            return Ok(Cursor::default().with_as_of(whole.resume_as_of));
+        }
+
+        let upper = if scan.reverse { None } else { Cursor::default().after(parts, lower) };
+        Ok(upper.unwrap_or_default())
+    }
+
+    /// The page with the first stored key of a range.
+    async fn first_key(&self, range: &KeyRange, moment: v1::ScanMoment) -> Result<v1::ScanResponse, Refusal> {
+        let request = v1::ScanRequest {
+            range: Some(range_message(range)),
+            limit: 1,
+            keys_only: true,
+            moment: moment.into(),
+            cluster_id: self.cluster_id.clone(),
+            ..v1::ScanRequest::default()
+        };
+        let mut pages = self.kv.scan_pages(self.request(request)?).await?;
+        Ok(pages.try_next().await?.unwrap_or_default())
+    }
+
+    fn scan_options(&mut self, is_fresh: bool) -> Result<v1::ScanRequest> {
         let (read, freshness) = self.query.consistency()?;
+        let moment = if self.query.flag("per_shard")? {
+            v1::ScanMoment::PerShard
+        } else if is_fresh {
+            v1::ScanMoment::OneUpToLimit
+        } else {
+            v1::ScanMoment::One
+        };
+
         Ok(v1::ScanRequest {
             limit: self.query.number("limit", 1..=PAGE_KEYS_MAX.into())?.unwrap_or(PAGE_KEYS_MAX.into()),
             reverse: self.query.flag("reverse")?,
             keys_only: self.query.flag("keys_only")?,
             read,
             freshness,
+            moment: moment.into(),
             keyspace: self.keyspace.clone(),
             cluster_id: self.cluster_id.clone(),
             ..v1::ScanRequest::default()
@@ -324,6 +377,12 @@ impl<'a> Call<'a> {
         let headers = [("content-type", "application/x-ndjson"), ("x-accel-buffering", "no")];
         Ok((headers, Body::from_stream(lines.map(Ok::<_, Infallible>))).into_response())
     }
+}
+
+/// Whether the node chooses one moment for all shards of a scan.
+fn has_one_moment(scan: &v1::ScanRequest) -> bool {
+    let is_linearizable = scan.read() != v1::ReadKind::Follower && scan.freshness.is_none();
+    is_linearizable && scan.moment() != v1::ScanMoment::PerShard
 }
 
 fn item_object(v1::KeyValue { key, value, version, ttl_s }: v1::KeyValue, keys_only: bool) -> Json {

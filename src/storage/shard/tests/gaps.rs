@@ -44,7 +44,16 @@ impl Queue {
 
 pub(super) fn scan_at(range: KeyRange, as_of: Timestamp, keys_max: u32, reverse: bool) -> Scan {
     let (read, snapshot) = (ReadKind::Follower, Some(ConsistentSnapshot::at(as_of)));
-    Scan { range, keys_max, bytes_max: u32::MAX, reverse, keys_only: true, read, snapshot }
+    Scan {
+        range,
+        keys_max,
+        bytes_max: u32::MAX,
+        reverse,
+        keys_only: true,
+        read,
+        snapshot,
+        moment: ScanMoment::PerShard,
+    }
 }
 
 #[test]

@@ -33,7 +33,7 @@ use model::{Model, check_answers, check_reads};
 use quorate_base::codec::layout;
 use quorate_base::codec::layout::Family;
 use quorate_base::types::log::{LogEntry, Payload};
-use quorate_base::types::read::{ConsistentSnapshot, Scan};
+use quorate_base::types::read::{ConsistentSnapshot, Scan, ScanMoment};
 use quorate_base::types::request::{KeyCondition, Mutation, ReadKind, Write, WriteKind, WriteOutcome};
 use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor, Size};
 use quorate_base::types::{Key, KeyRange, NodeId, Position, ReplicaId, RequestId, ShardId, Timestamp, Value};
@@ -342,6 +342,7 @@ fn scan_at_last_timestamp(reader: &ShardReader) -> Option<Vec<u64>> {
         keys_only: false,
         read: ReadKind::Follower,
         snapshot: Some(ConsistentSnapshot::at(reader.last_timestamp())),
+        moment: ScanMoment::PerShard,
     };
     let mut counters = Vec::new();
     loop {

@@ -205,6 +205,7 @@ pub(super) fn scan_all(
         keys_only: false,
         read: ReadKind::Follower,
         snapshot: Some(ConsistentSnapshot::at(as_of)),
+        moment: ScanMoment::PerShard,
     };
     let mut all = Vec::new();
     loop {

@@ -110,7 +110,7 @@ impl Renaming {
     pub(super) async fn check_is_begun(&self, store: &Store, chain: &Chain, kv: &Kv) -> Result<(), Failure> {
         let mut batches = state::read(store, chain, &self.original.range());
         let mut records = Vec::new().into_iter();
-        let mut pages = kv.scan(ScanOptions::of(self.copy.range()));
+        let mut pages = kv.per_shard().scan(ScanOptions::of(self.copy.range()));
         while let Some(page) = pages.try_next().await? {
             for KeyValue { key, versioned } in page.items {
                 let key = self.original.with_prefix(&key[self.copy.prefix.len()..]);

@@ -162,7 +162,8 @@ async fn other_key(
         .map(KeyCondition::key)
         .collect();
     let limit = Some(named.len() as u64 + 1);
-    let mut pages = kv.scan(ScanOptions { limit, keys_only: true, ..ScanOptions::of(range.clone()) });
+    let mut pages =
+        kv.per_shard().scan(ScanOptions { limit, keys_only: true, ..ScanOptions::of(range.clone()) });
     loop {
         let mut items = pages.try_next().await.ok()??.items.into_iter();
         if let Some(other) =

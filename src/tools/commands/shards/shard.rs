@@ -443,7 +443,7 @@ impl Splitter<'_> {
 async fn dividing_keys(prefix: &Key, count: u64, context: &Context) -> Result<Vec<Key>, Failure> {
     let bytes = even_keys(prefix, count)?;
     let stored = ScanOptions { keys_only: true, ..ScanOptions::of(KeyRange::of_prefix(prefix)) };
-    let mut pages = context.kv()?.scan(stored);
+    let mut pages = context.kv()?.per_shard().scan(stored);
     let mut sample = KeySample::default();
     let mut progress = Progress::start(&context.environment, "read", None);
     while let Some(page) = pages.next().await {

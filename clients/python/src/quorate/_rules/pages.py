@@ -21,11 +21,18 @@ _FIRST_PART = b"\0"
 
 
 def read_page(
-    keys: Keys, span: KeyRange, mode: ReadMode, limit: int, cursor: str | None, reverse: bool, keys_only: bool
+    keys: Keys,
+    span: KeyRange,
+    mode: ReadMode,
+    limit: int,
+    cursor: str | None,
+    reverse: bool,
+    keys_only: bool,
+    per_shard: bool,
 ) -> Steps[Page]:
     rest = ScanResponse(resume=span) if cursor is None else _position_in(span, cursor)
     limit = arguments.count("limit", limit)
-    scan = Scan(keys, rest.resume, mode, limit, reverse, keys_only, rest.resume_key)
+    scan = Scan(keys, rest.resume, mode, limit, reverse, keys_only, per_shard, rest.resume_key)
     entries: list[Entry] = []
     while not scan.is_complete:
         entries += yield from scan.next_page()
@@ -33,8 +40,8 @@ def read_page(
     return Page(entries, None if position is None else _encode(position))
 
 
-def count_keys(keys: Keys, span: KeyRange, mode: ReadMode) -> Steps[int]:
-    scan = Scan(keys, span, mode, limit=None, reverse=False, keys_only=True)
+def count_keys(keys: Keys, span: KeyRange, mode: ReadMode, per_shard: bool) -> Steps[int]:
+    scan = Scan(keys, span, mode, limit=None, reverse=False, keys_only=True, per_shard=per_shard)
     count = 0
     while not scan.is_complete:
         count += len((yield from scan.next_page()))

@@ -5,7 +5,15 @@ from quorate._rules.effects import SCAN, Steps
 from quorate._rules.keys import Keys, ReadMode
 from quorate._rules.pins import ClusterPin
 from quorate.types import Entry
-from quorate.v1.kv_pb2 import KeyRange, ScanRequest, ScanResponse
+from quorate.v1.kv_pb2 import (
+    SCAN_MOMENT_ONE,
+    SCAN_MOMENT_ONE_UP_TO_LIMIT,
+    SCAN_MOMENT_PER_SHARD,
+    KeyRange,
+    ScanMoment,
+    ScanRequest,
+    ScanResponse,
+)
 
 PAGE_KEYS = 1_000
 PAGE_BYTES = 262_144
@@ -22,10 +30,12 @@ class Scan:
         limit: int | None,
         reverse: bool,
         keys_only: bool,
+        per_shard: bool,
         resume_key: bytes = b"",
     ) -> None:
         self._keys = keys
         self._mode = mode
+        self._per_shard = per_shard
         self._pin = ClusterPin(keys.sender.routes)
         self._left = 2**64 if limit is None else arguments.unsigned("limit", limit)
         # With `one_cut`, a range of many empty shards does not have to fit into the time of one attempt.
@@ -44,6 +54,7 @@ class Scan:
         """The next keys. A page can be empty although the scan is not complete."""
         request = ScanRequest(limit=min(self._left, PAGE_KEYS), **self._keys.read_fields(self._mode))
         request.MergeFrom(self._rest)
+        request.moment = self._moment()
         pages = yield from self._keys.sender.read(
             SCAN, request, self._keys.deadline(), self._pin, self._keys.lane
         )
@@ -60,6 +71,11 @@ class Scan:
             return None
         rest = self._rest
         return ScanResponse(resume=rest.range, unordered=self.is_unordered, resume_key=rest.resume_key)
+
+    def _moment(self) -> ScanMoment:
+        if self._per_shard:
+            return SCAN_MOMENT_PER_SHARD
+        return SCAN_MOMENT_ONE_UP_TO_LIMIT if self._left <= PAGE_KEYS else SCAN_MOMENT_ONE
 
     def _continue_after(self, page: ScanResponse) -> None:
         self._left -= len(page.items)

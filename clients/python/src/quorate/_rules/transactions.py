@@ -297,7 +297,9 @@ class Run:
         return (yield from _find_change(self._keys, self._deadline, self._read, mode))
 
     def _read_range(self, gap: Span, limit: int, reverse: bool) -> Steps[None]:
-        scan = Scan(self._in_time(), gap.message(), LINEARIZABLE, limit, reverse, keys_only=False)
+        scan = Scan(
+            self._in_time(), gap.message(), LINEARIZABLE, limit, reverse, keys_only=False, per_shard=True
+        )
         entries: list[Entry] = []
         while not scan.is_complete:
             entries += yield from scan.next_page()
@@ -571,7 +573,15 @@ def _read_again(keys: Keys, deadline: float, read: ReadSet, mode: ReadMode) -> S
     current = [entry for entry in found if entry is not None]
     for span in read.ranges:
         limit = read.count_in(span) + 1
-        scan = Scan(_in_time(keys, deadline), span.message(), mode, limit, reverse=False, keys_only=True)
+        scan = Scan(
+            _in_time(keys, deadline),
+            span.message(),
+            mode,
+            limit,
+            reverse=False,
+            keys_only=True,
+            per_shard=True,
+        )
         while not scan.is_complete:
             current += yield from scan.next_page()
     return current

@@ -38,6 +38,7 @@ from quorate.v1.kv_pb2 import AnswerBatch as AnswerBatch
 from quorate.v1.kv_pb2 import NumberedAnswer as NumberedAnswer
 from quorate.v1.kv_pb2 import ReadKind as ReadKind
 from quorate.v1.kv_pb2 import Role as Role
+from quorate.v1.kv_pb2 import ScanMoment as ScanMoment
 
 DESCRIPTOR: _descriptor.FileDescriptor
 READ_KIND_UNSPECIFIED: _kv_pb2.ReadKind
@@ -46,6 +47,10 @@ READ_KIND_FOLLOWER: _kv_pb2.ReadKind
 ROLE_UNSPECIFIED: _kv_pb2.Role
 ROLE_LEADER: _kv_pb2.Role
 ROLE_FOLLOWER: _kv_pb2.Role
+SCAN_MOMENT_UNSPECIFIED: _kv_pb2.ScanMoment
+SCAN_MOMENT_ONE: _kv_pb2.ScanMoment
+SCAN_MOMENT_ONE_UP_TO_LIMIT: _kv_pb2.ScanMoment
+SCAN_MOMENT_PER_SHARD: _kv_pb2.ScanMoment
 
 class StatusRequest(_message.Message):
     __slots__ = ("cluster_id", "state_hash")

@@ -17,12 +17,23 @@ class Role(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ROLE_UNSPECIFIED: _ClassVar[Role]
     ROLE_LEADER: _ClassVar[Role]
     ROLE_FOLLOWER: _ClassVar[Role]
+
+class ScanMoment(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    SCAN_MOMENT_UNSPECIFIED: _ClassVar[ScanMoment]
+    SCAN_MOMENT_ONE: _ClassVar[ScanMoment]
+    SCAN_MOMENT_ONE_UP_TO_LIMIT: _ClassVar[ScanMoment]
+    SCAN_MOMENT_PER_SHARD: _ClassVar[ScanMoment]
 READ_KIND_UNSPECIFIED: ReadKind
 READ_KIND_LINEARIZABLE: ReadKind
 READ_KIND_FOLLOWER: ReadKind
 ROLE_UNSPECIFIED: Role
 ROLE_LEADER: Role
 ROLE_FOLLOWER: Role
+SCAN_MOMENT_UNSPECIFIED: ScanMoment
+SCAN_MOMENT_ONE: ScanMoment
+SCAN_MOMENT_ONE_UP_TO_LIMIT: ScanMoment
+SCAN_MOMENT_PER_SHARD: ScanMoment
 
 class Freshness(_message.Message):
     __slots__ = ("max_staleness_ms", "after", "at")
@@ -318,7 +329,7 @@ class WriteResponse(_message.Message):
     def __init__(self, done: _Optional[_Union[WriteResponse.Done, _Mapping]] = ..., condition_failed: _Optional[_Union[WriteResponse.ConditionFailed, _Mapping]] = ..., answered: _Optional[_Union[Answered, _Mapping]] = ...) -> None: ...
 
 class ScanRequest(_message.Message):
-    __slots__ = ("range", "prefix", "limit", "reverse", "keys_only", "read", "as_of", "cluster_id", "limit_bytes", "one_cut", "keyspace", "resume_key", "border", "freshness")
+    __slots__ = ("range", "prefix", "limit", "reverse", "keys_only", "read", "as_of", "cluster_id", "limit_bytes", "one_cut", "keyspace", "resume_key", "border", "freshness", "moment")
     RANGE_FIELD_NUMBER: _ClassVar[int]
     PREFIX_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
@@ -333,6 +344,7 @@ class ScanRequest(_message.Message):
     RESUME_KEY_FIELD_NUMBER: _ClassVar[int]
     BORDER_FIELD_NUMBER: _ClassVar[int]
     FRESHNESS_FIELD_NUMBER: _ClassVar[int]
+    MOMENT_FIELD_NUMBER: _ClassVar[int]
     range: KeyRange
     prefix: bytes
     limit: int
@@ -347,7 +359,8 @@ class ScanRequest(_message.Message):
     resume_key: bytes
     border: bytes
     freshness: Freshness
-    def __init__(self, range: _Optional[_Union[KeyRange, _Mapping]] = ..., prefix: _Optional[bytes] = ..., limit: _Optional[int] = ..., reverse: bool = ..., keys_only: bool = ..., read: _Optional[_Union[ReadKind, str]] = ..., as_of: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., limit_bytes: _Optional[int] = ..., one_cut: bool = ..., keyspace: _Optional[str] = ..., resume_key: _Optional[bytes] = ..., border: _Optional[bytes] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ...) -> None: ...
+    moment: ScanMoment
+    def __init__(self, range: _Optional[_Union[KeyRange, _Mapping]] = ..., prefix: _Optional[bytes] = ..., limit: _Optional[int] = ..., reverse: bool = ..., keys_only: bool = ..., read: _Optional[_Union[ReadKind, str]] = ..., as_of: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., limit_bytes: _Optional[int] = ..., one_cut: bool = ..., keyspace: _Optional[str] = ..., resume_key: _Optional[bytes] = ..., border: _Optional[bytes] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., moment: _Optional[_Union[ScanMoment, str]] = ...) -> None: ...
 
 class ScanResponse(_message.Message):
     __slots__ = ("items", "resume", "as_of", "answered", "resume_as_of", "unordered", "resume_key", "resume_border")

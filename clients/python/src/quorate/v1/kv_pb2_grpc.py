@@ -124,8 +124,8 @@ class KvServicer(object):
 
     def Scan(self, request, context):
         """Reads a range in key order, in pages, as fast as the client receives them. Keys of a hash keyspace are
-        not in key order (ScanResponse.unordered). Each shard is read from one consistent snapshot; the next
-        shard starts a new snapshot. A key that exists during the whole scan is returned exactly once, even if
+        not in key order (ScanResponse.unordered). A linearizable scan reads all its shards at one moment: see
+        ScanMoment. A key that exists during the whole scan is returned exactly once, even if
         shards are split or merged. After an error, the pages received so far are complete: continue from the
         last one.
         """

@@ -20,7 +20,7 @@ use crate::wire::convert::{
     required, sixteen, sixteen_bytes,
 };
 use crate::wire::proto::v1;
-use crate::wire::request::{BatchGet, ConsistentSnapshot, Get, Scan};
+use crate::wire::request::{BatchGet, ConsistentSnapshot, Get, Scan, ScanMoment};
 
 /// A request, and the cluster id that it expects.
 pub type ForCluster<T> = (T, Option<ClusterId>);
@@ -132,7 +132,7 @@ pub struct WholeScan {
     pub keys_max: u64,
     /// Maximum size of keys and values in bytes.
     pub bytes_max: u64,
-    /// Stops at the end of the first consistent snapshot, which covers one shard.
+    /// Stops at the end of the first consistent snapshot.
     pub one_snapshot: bool,
 }
 
@@ -162,8 +162,20 @@ pub fn decode_scan(request: v1::ScanRequest) -> Result<ForCluster<WholeScan>> {
         keys_only: request.keys_only,
         read: decode_read_kind(request.read, request.freshness)?,
         snapshot: decode_snapshot(("as_of", request.as_of), ("border", request.border))?,
+        moment: decode_moment(request.moment, request.one_cut)?,
     };
     Ok((WholeScan { scan, keys_max, bytes_max, one_snapshot: request.one_cut }, cluster))
+}
+
+fn decode_moment(number: i32, one_cut: bool) -> Result<ScanMoment> {
+    let moment = v1::ScanMoment::try_from(number);
+    Ok(match moment.map_err(|_| Error::invalid("moment", format!("{number} is not a valid ScanMoment")))? {
+        // Watches and transactions of earlier libraries rely on a snapshot that ends with its shard.
+        v1::ScanMoment::Unspecified if one_cut => ScanMoment::PerShard,
+        v1::ScanMoment::Unspecified | v1::ScanMoment::One => ScanMoment::One,
+        v1::ScanMoment::OneUpToLimit => ScanMoment::OneUpToLimit,
+        v1::ScanMoment::PerShard => ScanMoment::PerShard,
+    })
 }
 
 pub fn decode_request_id(bytes: &[u8], make: &dyn Fn() -> RequestId) -> Result<RequestId> {
@@ -308,6 +320,11 @@ pub fn encode_batch_get(batch: BatchGet, cluster: Option<ClusterId>) -> v1::Batc
 
 pub fn encode_scan(scan: Scan, cluster: Option<ClusterId>) -> v1::ScanRequest {
     let (as_of, border) = encode_snapshot(scan.snapshot);
+    let moment = match scan.moment {
+        ScanMoment::One => v1::ScanMoment::One,
+        ScanMoment::OneUpToLimit => v1::ScanMoment::OneUpToLimit,
+        ScanMoment::PerShard => v1::ScanMoment::PerShard,
+    };
     v1::ScanRequest {
         range: Some(encode_range(scan.range)),
         prefix: Bytes::new(),
@@ -321,6 +338,7 @@ pub fn encode_scan(scan: Scan, cluster: Option<ClusterId>) -> v1::ScanRequest {
         cluster_id: cluster_bytes(cluster),
         limit_bytes: scan.bytes_max.into(),
         one_cut: true,
+        moment: moment.into(),
         keyspace: String::new(),
         resume_key: Key::new(),
     }
