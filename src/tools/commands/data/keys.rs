@@ -140,6 +140,13 @@ impl KeyspaceArgs {
     }
 }
 
+/// The value of `--limit`, where 0 means all. Only a terminal has a default, since a script would take a part for the whole.
+pub fn line_limit(given: Option<u64>, is_terminal: bool) -> Option<u64> {
+    const TERMINAL_LINES: u64 = 1_000;
+
+    given.or(is_terminal.then_some(TERMINAL_LINES)).filter(|limit| *limit > 0)
+}
+
 /// Repeats a write.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct RetryArgs {

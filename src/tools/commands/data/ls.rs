@@ -3,24 +3,26 @@
 use clap::Args;
 use futures::TryStreamExt as _;
 
+use quorate_base::types::request::ReadKind;
 use quorate_base::types::{Key, KeyRange};
 use quorate_client::Kv;
-use quorate_client::kv::ScanOptions;
+use quorate_client::kv::{ReadOptions, ScanOptions};
 
+use crate::commands::common::consistency::{PerShardArgs, failure_at_own_moment};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::text;
-use crate::commands::data::keys::{EncodingArgs, KeyspaceArgs, key_object};
+use crate::commands::data::keys::{EncodingArgs, KeyspaceArgs, key_object, line_limit};
 
 /// The keys of one request. It is small behind a folder, since the next one may be large too, and doubles otherwise.
-const READ_KEYS_MIN: u64 = 16;
-const READ_KEYS_MAX: u64 = 4_096;
+const READ_KEYS_MIN: u32 = 16;
+const READ_KEYS_MAX: u32 = 4_096;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Prints the keys that begin with the prefix. Keys that have the separator behind the prefix are one
 folder, which is printed once, up to that separator. The keys in a folder are not read, so the time
-depends only on the number of lines. The list is not from one moment, and needs ordered keys.
+depends only on the number of lines. The list is from one moment, and needs ordered keys.
 
 Example:
   quorate ls
@@ -33,9 +35,11 @@ pub struct LsArgs {
     /// The character that ends the name of a folder
     #[arg(long, value_name = "CHARACTER", default_value_t = '/')]
     separator: char,
-    /// Maximum number of lines; 0 for all
-    #[arg(long, default_value_t = 1_000)]
-    limit: u64,
+    /// Maximum number of lines; 0 for all. Default: 1000 on a terminal, otherwise all
+    #[arg(long)]
+    limit: Option<u64>,
+    #[command(flatten)]
+    shards: PerShardArgs,
     #[command(flatten)]
     keyspace: KeyspaceArgs,
     #[command(flatten)]
@@ -65,21 +69,25 @@ impl Entry {
 pub async fn run(args: LsArgs, context: &Context) -> Result<(), Failure> {
     let prefix = args.encoding.decode("PREFIX", &args.prefix)?;
     let separator = args.separator.to_string();
-    let kv = args.keyspace.kv(context)?.for_one_cluster();
+    let limit = line_limit(args.limit, context.environment.stdout_is_terminal);
+    let kv = args.shards.applied_to(args.keyspace.kv(context)?.for_one_cluster());
+    let mut parts = args.keyspace.parts(&KeyRange::of_prefix(&prefix));
+    let read = args.shards.read_of_parts(&kv, &mut parts).await?;
+    let mut reader = Reader { kv, read, keeps_moment: !args.shards.per_shard };
 
     let mut lines = 0;
     let mut last_name = None;
-    for mut range in args.keyspace.parts(&KeyRange::of_prefix(&prefix)) {
+    for mut range in parts {
         let mut wanted = READ_KEYS_MIN;
         while !range.is_empty() {
-            let keys = first_keys(&kv, range.clone(), wanted).await?;
+            let keys = reader.first_keys(range.clone(), wanted).await?;
             let entries: Vec<Entry> =
                 keys.iter().map(|key| Entry::of(key, prefix.len(), separator.as_bytes())).collect();
             for entry in entries
                 .iter()
                 .filter(|entry| last_name.replace(entry.name.clone()).as_ref() != Some(&entry.name))
             {
-                if lines == args.limit && args.limit > 0 {
+                if limit == Some(lines) {
                     context.environment.notify("there are more: see --limit");
                     return Ok(());
                 }
@@ -88,7 +96,7 @@ pub async fn run(args: LsArgs, context: &Context) -> Result<(), Failure> {
             }
             context.environment.flush()?;
 
-            let Some(last) = entries.last().filter(|_| entries.len() as u64 == wanted) else { break };
+            let Some(last) = entries.last().filter(|_| entries.len() >= wanted as usize) else { break };
             let Some(end) = last.end() else { return Ok(()) };
             wanted = if last.is_folder { READ_KEYS_MIN } else { READ_KEYS_MAX.min(2 * wanted) };
             range.start = end;
@@ -97,16 +105,38 @@ pub async fn run(args: LsArgs, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn first_keys(kv: &Kv, range: KeyRange, limit: u64) -> Result<Vec<Key>, Failure> {
-    let mut pages = kv.scan(ScanOptions { limit: Some(limit), keys_only: true, ..ScanOptions::of(range) });
-    let mut keys = Vec::new();
-    while let Some(page) = pages.try_next().await? {
-        if page.unordered.is_some() {
-            return Err(Failure::bad_input("a hash keyspace has no folders; use 'quorate scan --keys-only'"));
+/// Reads ranges at the moment of the first one.
+struct Reader {
+    kv: Kv,
+    read: ReadKind,
+    keeps_moment: bool,
+}
+
+impl Reader {
+    /// At least `wanted` keys, unless the range has fewer.
+    async fn first_keys(&mut self, range: KeyRange, wanted: u32) -> Result<Vec<Key>, Failure> {
+        // Without a limit, so that the node chooses a moment for the whole range.
+        let options = ReadOptions { read: self.read, deadline: None };
+        let scan = ScanOptions { page_keys: wanted, keys_only: true, options, ..ScanOptions::of(range) };
+        let failure = if self.read.at().is_some() { failure_at_own_moment } else { Failure::from };
+
+        let mut pages = self.kv.scan(scan);
+        let mut keys = Vec::new();
+        while keys.len() < wanted as usize
+            && let Some(page) = pages.try_next().await.map_err(failure)?
+        {
+            if page.unordered.is_some() {
+                return Err(Failure::bad_input(
+                    "a hash keyspace has no folders; use 'quorate scan --keys-only'",
+                ));
+            }
+            if self.keeps_moment && page.rest_snapshot.is_some_and(|snapshot| snapshot.border.is_none()) {
+                self.read = ReadKind::At(page.as_of);
+            }
+            keys.extend(page.items.into_iter().map(|item| item.key));
         }
-        keys.extend(page.items.into_iter().map(|item| item.key));
+        Ok(keys)
     }
-    Ok(keys)
 }
 
 fn print(entry: &Entry, context: &Context) -> Result<(), Failure> {

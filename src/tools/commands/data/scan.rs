@@ -7,19 +7,20 @@ use clap::Args;
 use futures::StreamExt;
 use serde_json::json;
 
+use quorate_api::error::Error;
 use quorate_api::wire::request::Page;
-use quorate_base::types::request::KeyValue;
+use quorate_base::types::request::{KeyValue, ReadKind};
 use quorate_base::types::{Key, KeyRange};
 use quorate_client::Kv;
 use quorate_client::kv::{Cursor, ScanOptions};
 
-use crate::commands::common::consistency::ConsistencyArgs;
+use crate::commands::common::consistency::{ConsistencyArgs, PerShardArgs, failure_at_own_moment};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
 use crate::commands::common::waiting::with_progress;
-use crate::commands::data::keys::{EncodingArgs, KeyspaceArgs, RangeArgs, key_object};
+use crate::commands::data::keys::{EncodingArgs, KeyspaceArgs, RangeArgs, key_object, line_limit};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -27,21 +28,24 @@ Prints a key, a tab and its value on each line. Control characters and binary da
 -o json or `export` to get exact bytes. Keys of a hash keyspace are listed bucket by bucket and are
 sorted only within each bucket. Keys of etcd clients are left out: read them with etcdctl.
 
-To read pages in a script, use -o json and begin with --cursor ''. The last line is then an object
-whose field next is the cursor for the next page, or null.
+All keys are from one moment, unless an option says otherwise.
+
+To read pages in a script, use -o json and --limit, and begin with --cursor ''. The last line is then
+an object whose field next is the cursor for the next page, or null. A cursor never expires, so each
+page has its own moment.
 
 Example:
   quorate scan --prefix user/ --limit 10
-  quorate scan --prefix account/ --at now
+  quorate scan --prefix account/ --at 5m
   quorate scan --prefix session/ --count
   quorate scan --start a --end m --reverse --keys-only -o json
   quorate scan --keyspace orders --prefix 2024-")]
 pub struct ScanArgs {
     #[command(flatten)]
     range: RangeArgs,
-    /// Maximum number of keys; 0 for all
-    #[arg(long, default_value_t = 1_000)]
-    limit: u64,
+    /// Maximum number of keys; 0 for all. Default: 1000 on a terminal, otherwise all
+    #[arg(long)]
+    limit: Option<u64>,
     /// Continue an earlier command with the same range and order, which has printed this cursor
     #[arg(long, value_name = "CURSOR")]
     cursor: Option<String>,
@@ -57,6 +61,8 @@ pub struct ScanArgs {
     #[command(flatten)]
     consistency: ConsistencyArgs,
     #[command(flatten)]
+    shards: PerShardArgs,
+    #[command(flatten)]
     keyspace: KeyspaceArgs,
     #[command(flatten)]
     encoding: EncodingArgs,
@@ -65,20 +71,13 @@ pub struct ScanArgs {
 /// Lists the keys of a range.
 pub async fn run(args: ScanArgs, context: &Context) -> Result<(), Failure> {
     let mut options = ScanOptions::of(args.range.range(&args.encoding)?);
-    options.limit = (args.limit > 0).then_some(args.limit);
+    options.limit = line_limit(args.limit, context.environment.stdout_is_terminal);
     options.reverse = args.reverse;
     options.keys_only = args.keys_only;
-    let kv = args.keyspace.kv(context)?.for_one_cluster();
+    let kv = args.shards.applied_to(args.keyspace.kv(context)?.for_one_cluster());
     options.options = args.consistency.options(&kv, options.range.clone()).await?;
-    let mut parts = args.keyspace.parts(&options.range);
-    if args.count {
-        let count = Cell::new(0);
-        let progress = || format!("counted {} so far", counted(count.get(), "key"));
-        with_progress(count_keys(&kv, parts, options, &count), progress, context).await?;
-        let count = count.get();
-        return context.print_result(json!({ "count": count }), &count.to_string());
-    }
 
+    let mut parts = args.keyspace.parts(&options.range);
     let mut resume = None;
     if let Some(text) = args.cursor.as_ref().filter(|text| !text.is_empty()) {
         let cursor = Cursor::decode(text, &options.range)?;
@@ -87,7 +86,24 @@ pub async fn run(args: ScanArgs, context: &Context) -> Result<(), Failure> {
         resume = cursor.resume;
     }
 
-    let next = list_keys(&kv, parts, resume, options, context).await?.map(|cursor| cursor.to_string());
+    let mut failure: fn(Error) -> Failure = Failure::from;
+    if options.options.read == ReadKind::Linearizable {
+        options.options.read = args.shards.read_of_parts(&kv, &mut parts).await?;
+        if options.options.read.at().is_some() {
+            failure = failure_at_own_moment;
+        }
+    }
+
+    if args.count {
+        let count = Cell::new(0);
+        let progress = || format!("counted {} so far", counted(count.get(), "key"));
+        with_progress(count_keys(&kv, parts, options, &count, failure), progress, context).await?;
+        let count = count.get();
+        return context.print_result(json!({ "count": count }), &count.to_string());
+    }
+
+    let next =
+        list_keys(&kv, parts, resume, options, failure, context).await?.map(|cursor| cursor.to_string());
     if args.cursor.is_some() && context.is_json() {
         return context.print_json(json!({ "next": next }));
     }
@@ -105,6 +121,7 @@ async fn list_keys(
     parts: Vec<KeyRange>,
     mut resume: Option<Key>,
     mut options: ScanOptions,
+    failure: fn(Error) -> Failure,
     context: &Context,
 ) -> Result<Option<Cursor>, Failure> {
     let mut unread = VecDeque::from(parts);
@@ -115,7 +132,7 @@ async fn list_keys(
     {
         let mut pages = kv.scan_resuming(ScanOptions { range, ..options.clone() }, resume.take());
         while let Some(page) = pages.next().await {
-            let page = page?;
+            let page = page.map_err(failure)?;
             if page.unordered.is_some() && !is_told {
                 let order = "this is a hash keyspace: keys are listed bucket by bucket, sorted only within each bucket";
                 context.environment.notify(order);
@@ -144,11 +161,12 @@ async fn count_keys(
     parts: Vec<KeyRange>,
     options: ScanOptions,
     count: &Cell<usize>,
+    failure: fn(Error) -> Failure,
 ) -> Result<(), Failure> {
     for range in parts {
         let mut pages = kv.scan(ScanOptions { range, limit: None, keys_only: true, ..options.clone() });
         while let Some(page) = pages.next().await {
-            count.set(count.get() + page?.items.len());
+            count.set(count.get() + page.map_err(failure)?.items.len());
         }
     }
     Ok(())
