@@ -601,8 +601,8 @@ async fn a_stopped_export_resumes_at_its_position() {
     cluster.state().pages_left = Some(1);
     let result = run_command(&cluster, &["export", output]).await;
     assert_eq!(result.code, 1, "{}", result.err);
-    let command = format!("; to continue: {PINNED} export {output} --resume\n");
-    assert!(result.err.ends_with(&command), "{}", result.err);
+    let command = format!("; to continue: {PINNED} export {output} --resume --at ");
+    assert!(result.err.contains(&command), "{}", result.err);
     assert!(!Path::new(output).exists());
     let partial = format!("{output}.partial");
     let first = records_in(&std::fs::read(&partial).unwrap());
@@ -610,11 +610,49 @@ async fn a_stopped_export_resumes_at_its_position() {
     let mut torn = std::fs::OpenOptions::new().append(true).open(&partial).unwrap();
     torn.write_all(b"{\"key\":\"k9").unwrap();
     cluster.state().pages_left = None;
+    // The export continues at its moment, which lacks this key.
+    cluster.store("later", "v");
     let result = run_command(&cluster, &["export", output, "--resume"]).await;
     assert_eq!(result.code, 0, "{}", result.err);
+    assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
     let all = records_in(&std::fs::read(output).unwrap());
     assert_eq!(all.len(), 2_500);
     assert!(all.starts_with(&first) && all.is_sorted());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_export_that_has_lost_its_moment_continues_only_per_shard() {
+    let directory = tempfile::tempdir().unwrap();
+    let output = directory.path().join("out");
+    let output = output.to_str().unwrap();
+    let cluster = Cluster::new();
+    (0..2_500).for_each(|number| cluster.store(format!("k{number:04}"), "v"));
+    cluster.state().pages_left = Some(1);
+    assert_eq!(run_command(&cluster, &["export", output]).await.code, 1);
+
+    cluster.state().oldest = quorate::types::Timestamp::MAX;
+    cluster.state().pages_left = None;
+    let lost = run_command(&cluster, &["export", output, "--resume"]).await;
+    assert!(lost.code == 3 && lost.err.ends_with("--resume --per-shard\n"), "{}", lost.err);
+
+    cluster.state().pages_left = Some(1);
+    assert_eq!(run_command(&cluster, &["export", output, "--resume", "--per-shard"]).await.code, 1);
+    cluster.state().pages_left = None;
+    let mixed = run_command(&cluster, &["export", output, "--resume"]).await;
+    assert!(mixed.code == 3 && mixed.err.contains("does not have one moment"), "{}", mixed.err);
+
+    assert_eq!(run_command(&cluster, &["export", output, "--resume", "--per-shard"]).await.code, 0);
+    assert_eq!(records_in(&std::fs::read(output).unwrap()).len(), 2_500);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lists_into_a_pipe_have_no_default_limit() {
+    let cluster = Cluster::new();
+    (0..1_500).for_each(|number| cluster.store(format!("k{number:04}"), "v"));
+    for command in ["scan", "ls"] {
+        let listed = run_command(&cluster, &[command]).await;
+        assert_eq!((listed.out().lines().count(), listed.err.as_str()), (1_500, ""), "{command}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -661,7 +699,7 @@ async fn a_backup_can_be_restored_and_read() {
     let backup = directory.path().join("all");
     let backup = backup.to_str().unwrap();
     let cluster = with_keyspaces().await;
-    let result = run_command(&cluster, &["export", "--keyspaces", backup]).await;
+    let result = run_command(&cluster, &["export", backup]).await;
     assert_eq!(result.code, 0, "{}", result.err);
     let restored = Cluster::new();
     for created in [true, false] {
@@ -675,11 +713,9 @@ async fn a_backup_can_be_restored_and_read() {
         assert_eq!(got.out(), name);
     }
 
-    // Without the definitions, an import cannot know which keyspace is missing, so the export warns. Its format is that
-    // of all releases.
-    let result = run_command(&cluster, &["export", backup]).await;
-    let warning = "records of the hash keyspace orders, but not its definition";
-    assert!(result.code == 0 && result.err.contains(warning), "{}", result.err);
+    // Without the definitions, the format is that of all releases.
+    let result = run_command(&cluster, &["export", backup, "--without-keyspaces"]).await;
+    assert_eq!(result.code, 0, "{}", result.err);
     assert!(!std::fs::read_to_string(backup).unwrap().contains("hash_keyspace"));
     let restored = Cluster::new();
     run_command(&restored, &["keyspace", "create", "orders", "--hash"]).await;
@@ -810,7 +846,7 @@ async fn a_stopped_export_of_a_hash_keyspace_resumes_at_its_position() {
     let export = ["export", output, "--keyspace", "orders"];
     let result = run_command(&cluster, &export).await;
     assert_eq!(result.code, 1, "{}", result.err);
-    assert!(result.err.contains("--resume --keyspace orders\n"), "{}", result.err);
+    assert!(result.err.contains("--resume --keyspace orders --at "), "{}", result.err);
     cluster.state().pages_left = None;
     let result = run_command(&cluster, &[&export[..], &["--resume"]].concat()).await;
     assert_eq!(result.code, 0, "{}", result.err);
@@ -893,8 +929,8 @@ async fn a_stopped_export_to_standard_output_reports_the_next_key() {
     let result = run_command(&cluster, &["export", "--prefix", "k"]).await;
     assert_eq!(result.code, 1, "{}", result.err);
     let expected =
-        format!("to get the remaining records: {PINNED} export --hex --start 6b3039393900 --end 6c\n");
-    assert!(result.err.ends_with(&expected), "{}", result.err);
+        format!("to get the remaining records: {PINNED} export --hex --start 6b3039393900 --end 6c --at ");
+    assert!(result.err.contains(&expected), "{}", result.err);
     assert_eq!(records_in(&result.out).len(), 1_000);
     cluster.state().pages_left = None;
     let words = ["export", "--hex", "--start", "6b3039393900", "--end", "6c"];

@@ -103,6 +103,14 @@ impl Failure {
         self
     }
 
+    /// Adds a way around an outage. A request that is refused as it is gets no such advice.
+    pub fn or_try(mut self, advice: &str) -> Failure {
+        if self.retry != Some(Retry::AfterChange) {
+            self.message = self.message.map(|message| format!("{message}; {advice}"));
+        }
+        self
+    }
+
     /// For commands that send several requests. Earlier requests may have changed something, and a repeated
     /// command creates new request ids.
     pub fn of_several_requests(mut self) -> Failure {

@@ -142,7 +142,7 @@ impl BackupArgs {
         let create = context.command(&format!("backup create {} --incremental", shell_word(place)), &flags);
         let at = text::timestamp(at);
         let cluster = parse_cluster(&manifest.cluster).ok();
-        let export = context.command_for(cluster, &format!("export moment.jsonl --keyspaces --at {at}"), &[]);
+        let export = context.command_for(cluster, &format!("export moment.jsonl --at {at}"), &[]);
         format!(
             "\nto undo a mistake in the running cluster, use `quorate revert --to {at}`\n\
              the cluster keeps its history for 10 minutes; to add it to the backups, run this at once, and then repeat \

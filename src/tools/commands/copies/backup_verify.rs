@@ -9,7 +9,7 @@ use crate::backup::chain::{Backup, Chain, DataFile};
 use crate::backup::choice::WantedKeys;
 use crate::backup::manifest::MANIFEST;
 use crate::backup::store::Store;
-use crate::backup::{state, users};
+use crate::backup::{definitions, state, users};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::Progress;
@@ -17,6 +17,7 @@ use crate::commands::common::render::counted;
 use crate::commands::common::{records, text};
 use crate::commands::copies::backup_choice::BackupArgs;
 use crate::commands::copies::backup_common::{check_files, problems};
+use crate::commands::copies::keyspace_map::KeyspaceMap;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -85,11 +86,18 @@ async fn check_without_key(
 
 /// Reads all files. Returns the SHA-256 of the lines that an export prints for the same records, and their number.
 async fn hash_of(store: &Store, chain: &Chain, context: &Context) -> Result<(String, u64), Failure> {
-    chain.definitions().map_err(|reason| Failure::error(format!("{MANIFEST} is damaged: {reason}")))?;
+    let defined =
+        chain.definitions().map_err(|reason| Failure::error(format!("{MANIFEST} is damaged: {reason}")))?;
     users::decode(&chain.last().manifest).map_err(Failure::error)?;
     let (mut hash, range) = (Sha256::new(), chain.last().manifest.range());
     let mut progress =
         Progress::start(&context.environment, "checked", Some(chain.files(&range).full_bytes()));
+
+    let keyspaces = KeyspaceMap::new(definitions::keyspaces(&defined));
+    for keyspace in keyspaces.inside(&range) {
+        hash.update(records::format_keyspace(keyspace) + "\n");
+    }
+
     let mut batches = state::read(store, chain, &range);
     while let Some(batch) = batches.try_next().await? {
         for record in &batch.records {
@@ -97,7 +105,7 @@ async fn hash_of(store: &Store, chain: &Chain, context: &Context) -> Result<(Str
                 &record.key,
                 record.value.as_deref().unwrap_or_default(),
                 record.ttl,
-                None,
+                keyspaces.hash_keyspace_of(&record.key).map(|keyspace| &keyspace.name),
             ));
             hash.update("\n");
         }

@@ -1,6 +1,6 @@
 //! `quorate export`: writes records as JSON Lines, in key order.
 //!
-//! An interrupted export continues after the last complete line of its file.
+//! An interrupted export continues after the last complete line of its file, at the moment that is saved beside it.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,8 +10,9 @@ use clap::Args;
 use futures::stream;
 use futures::stream::StreamExt;
 
+use quorate_api::error::Error;
 use quorate_base::types::command::shell_word;
-use quorate_base::types::keyspace::{Keyspace, KeyspaceName, Layout, outside_etcd};
+use quorate_base::types::keyspace::{Definition, Keyspace, KeyspaceName, Layout, outside_etcd};
 use quorate_base::types::request::{KeyVersion, ReadKind};
 use quorate_base::types::standby::{OWN_STATE, is_internal_key};
 use quorate_base::types::{Key, KeyRange, Timestamp, Ttl};
@@ -19,6 +20,7 @@ use quorate_client::Snapshots;
 use quorate_client::kv::{ReadOptions, ScanOptions};
 
 use crate::backup::hold::Hold;
+use crate::commands::common::consistency::{PER_SHARD_ADVICE, PerShardArgs};
 use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::failure::{Failure, Retry};
 use crate::commands::common::moment::{Moment, Purpose};
@@ -32,7 +34,7 @@ use crate::commands::copies::{export_name, record_mapper};
 use crate::commands::data::keys::{EncodingArgs, RangeArgs};
 use crate::standby::reading;
 
-/// Time limit for loading the keyspaces, if they are needed only for a warning.
+/// Time limit for loading the keyspaces, with `--follower`, which must work without any majority.
 const KEYSPACES_WAIT: Duration = Duration::from_secs(3);
 /// Names of standard output. It is never replaced, even if it is a regular file: the shell has opened it.
 const STANDARD_OUTPUT: [&str; 4] = ["-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"];
@@ -43,30 +45,27 @@ Whatever its name, the file is JSON Lines in UTF-8, with one object on each line
   {\"key\": TEXT, \"value\": TEXT}
 Binary data is base64 in key_base64 and value_base64 instead. `import` reads this format.
 
-With --keyspaces, the file also defines the keyspaces, and an import creates them if they are
-missing. Always use it for clusters with keyspaces. Without it, records of a hash keyspace can be
-read only in a cluster that has the same keyspace.
+The file also defines the keyspaces, and an import creates them if they are missing.
 
 The keys of etcd clients are included, for a new cluster. --without-etcd leaves them out.
 
 A regular file appears under its name when it is complete; until then, the records are in
-FILE.partial. Only the owner can read new files.
+FILE.partial, and their timestamp is in FILE.partial.at. Only the owner can read new records.
 
 After an error, the command exits with 1 or 2 and prints the command that continues the export.
 That command has --cluster, because a restored cluster cannot continue it.
 
-Each shard is read as of one moment, but different shards at different moments. With --at now, all
-shards are read at one timestamp, which is printed. It includes every write that was acknowledged
+All shards are read at one timestamp, which is printed. It includes every write that was acknowledged
 before. With --at TIMESTAMP, the same data is exported again. The timestamp must be within the last
-10 minutes when the export begins. A standby is read at the end of its last round, unless --follower
-is given or --at names another time.
+10 minutes when the export begins. Without the level operate, the export must also end by then.
+A standby is read at the end of its last round, unless --follower is given or --at names another time.
 
 Example:
-  quorate export all.jsonl --keyspaces
+  quorate export all.jsonl
   quorate export users.jsonl --prefix user/
   quorate export orders.jsonl --keyspace orders
   quorate export all.jsonl --resume
-  quorate export all.jsonl --at now
+  quorate export all.jsonl --at 5m
   quorate export | gzip > all.jsonl.gz")]
 pub struct ExportArgs {
     /// File to write; - writes standard output
@@ -77,8 +76,11 @@ pub struct ExportArgs {
     /// Export only this keyspace, with keys relative to it
     #[arg(long, value_name = "NAME")]
     keyspace: Option<KeyspaceName>,
-    /// Include the definitions of the keyspaces, so that an import can create them
+    /// Leave out the definitions of the keyspaces. Another cluster then reads their records only if it has the same ones
     #[arg(long, conflicts_with = "keyspace")]
+    without_keyspaces: bool,
+    /// The default
+    #[arg(long, hide = true, conflicts_with_all = ["keyspace", "without_keyspaces"])]
     keyspaces: bool,
     /// Leave out the keys of etcd clients
     #[arg(long, conflicts_with = "keyspace")]
@@ -86,11 +88,13 @@ pub struct ExportArgs {
     /// Continue the partial file of an interrupted export
     #[arg(long)]
     resume: bool,
-    /// Read all shards at one moment: `now`, a time ago such as 5m, a date such as 2026-12-20T02:00:03Z, or the timestamp
+    /// The moment to read: `now`, which is the default, a time ago such as 5m, a date such as 2026-12-20T02:00:03Z, or the timestamp
     /// of an earlier export
-    #[arg(long, value_name = "MOMENT", value_parser = Moment::parse)]
+    #[arg(long, value_name = "MOMENT", value_parser = Moment::parse, conflicts_with = "per_shard")]
     at: Option<Moment>,
-    /// Read from any replica. The result can be outdated by any time
+    #[command(flatten)]
+    shards: PerShardArgs,
+    /// Read from any replica. Without --at, each shard can be outdated by any time
     #[arg(long)]
     follower: bool,
     #[command(flatten)]
@@ -133,22 +137,23 @@ pub async fn run(mut args: ExportArgs, context: &Context) -> Result<(), Failure>
         let reason = "--resume needs the timestamp of the interrupted export, not --at now or a time ago";
         return Err(Failure::bad_input(reason));
     }
+
     let range = args.range.range(&args.encoding)?;
     let scope = Scope::of(&args, range, context).await?;
     let mut range = scope.stored_range();
     args.is_of_standby = reading::is_standby(&context.kv()?, &context.admin()?, &range).await;
-    if let Some(at) = end_of_round(&args, &range, context).await? {
-        args.at = Some(Moment::At(at));
+
+    let resumed = args.resume.then(|| Target::resume(&args, &scope)).transpose()?.flatten();
+    let at = match &resumed {
+        Some(target) => moment_to_resume(&args, target, &range, context).await?,
+        None => new_moment(&args, &range, context).await?,
+    };
+    args.at = at.map(Moment::At);
+
+    let mut target = resumed.map_or_else(|| Target::create(&args), Ok)?;
+    if let Some(output) = &target.output {
+        output.save_moment(at)?;
     }
-    if let Some(moment) = args.at {
-        args.at = Some(Moment::At(match moment {
-            Moment::Now => context.snapshots()?.now(&range).await?,
-            Moment::Ago(_) | Moment::Date(_) | Moment::At(_) => {
-                moment.timestamp(&context.kv()?, range.clone(), Purpose::Copy).await?
-            }
-        }));
-    }
-    let mut target = Target::open(&args, &scope)?;
     // The reader of a named pipe may convert the lines.
     if target.output.as_ref().is_some_and(Output::is_resumable)
         && let Some(warning) = export_name::warning(&args.file)
@@ -157,9 +162,9 @@ pub async fn run(mut args: ExportArgs, context: &Context) -> Result<(), Failure>
     }
     match &target.last_key {
         Some(last) => range.start = range.start.max(after(last)),
-        None if args.keyspaces => target.write(&scope.definitions(), context)?,
-        None => {}
+        None => target.write(&scope.definitions(), context)?,
     }
+
     let mut progress = Progress::start(&context.environment, "exported", None);
     let copying = copy(&args, &scope, range.clone(), &mut target, &mut progress, context);
     let copying = async {
@@ -183,14 +188,87 @@ pub async fn run(mut args: ExportArgs, context: &Context) -> Result<(), Failure>
         // Standard output was closed by its reader.
         Err(failure) if failure.message.is_none() => Err(failure),
         // Continuing would fail with the same error, for example because the caller may not read the keys.
-        Err(failure) if progress.records() == 0 && failure.retry == Some(Retry::AfterChange) => Err(failure),
+        Err(failure)
+            if progress.records() == 0
+                && failure.retry == Some(Retry::AfterChange)
+                && !target.has_lost_moment =>
+        {
+            Err(failure)
+        }
         Err(failure) => {
             let records = counted(progress.records(), "record");
-            let next = next_step(&args, &scope, &range, &target, context);
+            let mut next = String::new();
+            if target.has_lost_moment {
+                args.at = None;
+                args.shards.per_shard = true;
+                next += "its moment is no longer kept, so begin again, or read each further shard at its own moment with --per-shard; ";
+            }
+            next += &next_step(&args, &scope, &range, &target, context);
             let failure = failure.with_context(format!("after {records}"));
             Err(Failure { message: failure.message.map(|message| format!("{message}; {next}")), ..failure })
         }
     }
+}
+
+/// The timestamp for an export that begins. `None`: each shard has its own.
+async fn new_moment(
+    args: &ExportArgs,
+    range: &KeyRange,
+    context: &Context,
+) -> Result<Option<Timestamp>, Failure> {
+    if let Some(at) = end_of_round(args, range, context).await? {
+        return Ok(Some(at));
+    }
+
+    match args.at {
+        None if args.follower || args.shards.per_shard || range.is_empty() => Ok(None),
+        // No moment has whole writes of its source, which the user has been told.
+        None if args.is_of_standby => Ok(None),
+        None => now(range, context).await.map(Some).map_err(|failure| failure.or_try(PER_SHARD_ADVICE)),
+        Some(Moment::Now) => now(range, context).await.map(Some),
+        Some(moment @ (Moment::Ago(_) | Moment::Date(_) | Moment::At(_))) => {
+            moment.timestamp(&context.kv()?, range.clone(), Purpose::Copy).await.map(Some)
+        }
+    }
+}
+
+async fn now(range: &KeyRange, context: &Context) -> Result<Timestamp, Failure> {
+    match context.snapshots()?.now(range).await {
+        // This asks one shard after the other, but needs only the right to read.
+        Err(Error::PermissionDenied { .. }) => Ok(context.kv()?.now(range.clone()).await?),
+        now => Ok(now?),
+    }
+}
+
+/// The timestamp of the records in a partial file, unless the user has given it up.
+async fn moment_to_resume(
+    args: &ExportArgs,
+    target: &Target,
+    range: &KeyRange,
+    context: &Context,
+) -> Result<Option<Timestamp>, Failure> {
+    if args.at.is_none() && (args.follower || args.shards.per_shard) {
+        return Ok(None);
+    }
+
+    let saved = target.output.as_ref().and_then(Output::saved_moment);
+    let given = match args.at {
+        Some(moment) => Some(moment.timestamp(&context.kv()?, range.clone(), Purpose::Copy).await?),
+        None => None,
+    };
+    let reason = match (saved, given) {
+        (None, None) => {
+            "the partial file does not have one moment; begin again, or continue with --per-shard".to_owned()
+        }
+        (Some(saved), Some(given)) if saved != given => {
+            format!(
+                "the partial file has the timestamp {}; leave out --at, or begin again",
+                text::timestamp(saved)
+            )
+        }
+        (Some(at), _) | (None, Some(at)) => return Ok(Some(at)),
+    };
+    Err(Failure::bad_input(format!("--resume: {reason}")))
 }
 
 /// The timestamp for an export of a standby, at which all writes of its source are whole.
@@ -200,7 +278,7 @@ async fn end_of_round(
     context: &Context,
 ) -> Result<Option<Timestamp>, Failure> {
     let (kv, admin) = (context.kv()?.outlasting_overload(), context.admin()?);
-    let is_latest = args.at.map_or(!args.follower && !args.resume, |at| at == Moment::Now);
+    let is_latest = args.at.map_or(!args.follower, |at| at == Moment::Now);
     if !is_latest || !args.is_of_standby {
         return Ok(None);
     }
@@ -230,17 +308,22 @@ async fn copy(
         return target.flush(context);
     }
     let parts = if args.without_etcd { outside_etcd(&range) } else { vec![range] };
-    let kv = context.kv()?.outlasting_overload().for_one_cluster();
+    let kv = context.kv()?.outlasting_overload().for_one_cluster().per_shard();
     let snapshots = Snapshots::new(kv.clone(), context.admin()?);
     let mut pages = stream::iter(parts).flat_map(|part| {
-        let read = args.read_kind();
-        let options = ScanOptions { options: ReadOptions { read, deadline: None }, ..ScanOptions::of(part) };
-        match args.timestamp() {
-            Some(at) => snapshots.scan(options, at),
-            None => kv.scan(options),
+        let scan =
+            |read| ScanOptions { options: ReadOptions { read, deadline: None }, ..ScanOptions::of(part) };
+        match (args.timestamp(), args.read_kind()) {
+            // This needs only the right to read, but a standby refuses it.
+            (Some(at), ReadKind::Linearizable) => kv.scan(scan(ReadKind::At(at))),
+            (Some(at), read) => snapshots.scan(scan(read), at),
+            (None, read) => kv.scan(scan(read)),
         }
     });
+
     while let Some(page) = pages.next().await {
+        let is_lost = args.at.is_some() && page.as_ref().is_err_and(Error::is_history_lost);
+        target.has_lost_moment = is_lost && target.last_key.is_some();
         let mut page = page?;
         let last_key = page.items.last().map(|item| item.key.clone());
         for KeyVersion { key, value, ttl, .. } in page.take_versions() {
@@ -272,11 +355,10 @@ impl Scope {
             let keyspace = record_mapper::keyspace_named(name, context).await?;
             return Ok(Scope::Within { range, keyspace });
         }
-        if !args.keyspaces {
-            warn_of_hash_keyspaces(&range, context).await?;
+        if args.without_keyspaces {
             return Ok(Scope::Stored { range, keyspaces: KeyspaceMap::default() });
         }
-        let mut definitions = context.admin()?.keyspaces(None).await?;
+        let mut definitions = load_keyspaces(args, context).await?;
         definitions.retain(|known| !(args.without_etcd && known.keyspace.is_for_etcd()));
         Ok(Scope::Stored { range, keyspaces: KeyspaceMap::new(definitions) })
     }
@@ -325,21 +407,16 @@ impl Scope {
     }
 }
 
-/// An export without the definitions of hash keyspaces is complete, but another cluster cannot read their records.
-async fn warn_of_hash_keyspaces(range: &KeyRange, context: &Context) -> Result<(), Failure> {
-    // Records can be read while placement is unavailable.
-    let Ok(definitions) = context.admin()?.keyspaces(Some(KEYSPACES_WAIT)).await else {
-        return Ok(());
-    };
-    let keyspaces = KeyspaceMap::new(definitions);
-    let mut hash = keyspaces.inside(range).filter(|keyspace| keyspace.layout != Layout::Ordered);
-    if let Some(Keyspace { name, .. }) = hash.next() {
-        context.environment.notify(format!(
-            "the export has records of the hash keyspace {name}, but not its definition; to import them into another \
-             cluster, add --keyspaces"
-        ));
+async fn load_keyspaces(args: &ExportArgs, context: &Context) -> Result<Vec<Definition>, Failure> {
+    let may_leave_out = args.follower && !args.keyspaces;
+    match context.admin()?.keyspaces(may_leave_out.then_some(KEYSPACES_WAIT)).await {
+        Ok(definitions) => Ok(definitions),
+        Err(error) if may_leave_out => {
+            context.environment.notify(format!("the export has no definitions of keyspaces: {error}"));
+            Ok(Vec::new())
+        }
+        Err(error) => Err(Failure::from(error).or_try("if only placement is down, use --without-keyspaces")),
     }
-    Ok(())
 }
 
 /// How to continue after an error: the end of the error message.
@@ -368,27 +445,28 @@ fn next_step(
     flags.push(("start", hex(&rest.start)));
     flags.extend(rest.end.as_ref().map(|end| ("end", hex(end))));
     flags.extend(args.at_flag());
-    let command = format!("export --hex{}{}", etcd_flag(args), follower_flag(args));
+    let command = format!("export --hex{}", switches(args));
     format!("to get the remaining records: {}", context.command(&command, &flags))
 }
 
 /// The same export with `--resume`.
 fn resume_command(args: &ExportArgs, context: &Context) -> String {
-    let keyspaces = if args.keyspaces { " --keyspaces" } else { "" };
-    let (encoding, freshness) = (args.encoding.flag(), follower_flag(args));
-    let (file, etcd) = (shell_word(&args.file), etcd_flag(args));
-    let command = format!("export {file} --resume{keyspaces}{etcd}{encoding}{freshness}");
+    let command =
+        format!("export {} --resume{}{}", shell_word(&args.file), switches(args), args.encoding.flag());
     let mut flags = [keyspace_flag(args), args.range.flags()].concat();
     flags.extend(args.at_flag());
     context.command(&command, &flags)
 }
 
-fn follower_flag(args: &ExportArgs) -> &'static str {
-    if args.follower { " --follower" } else { "" }
-}
-
-fn etcd_flag(args: &ExportArgs) -> &'static str {
-    if args.without_etcd { " --without-etcd" } else { "" }
+/// The given options without a value that a continuation needs too.
+fn switches(args: &ExportArgs) -> String {
+    let switches = [
+        (args.without_keyspaces, " --without-keyspaces"),
+        (args.without_etcd, " --without-etcd"),
+        (args.follower, " --follower"),
+        (args.shards.per_shard && args.at.is_none(), " --per-shard"),
+    ];
+    switches.into_iter().filter(|(is_given, _)| *is_given).map(|(_, switch)| switch).collect()
 }
 
 fn keyspace_flag(args: &ExportArgs) -> Vec<(&'static str, String)> {
@@ -410,32 +488,33 @@ struct Target {
     output: Option<Output>,
     /// The stored key of the last record that was flushed.
     last_key: Option<Key>,
+    /// The shards no longer keep the moment of these records.
+    has_lost_moment: bool,
 }
 
 impl Target {
-    fn open(args: &ExportArgs, scope: &Scope) -> Result<Target, Failure> {
+    fn create(args: &ExportArgs) -> Result<Target, Failure> {
+        let output =
+            if args.is_to_standard_output() { None } else { Some(Output::create(Path::new(&args.file))?) };
+        Ok(Target { output, last_key: None, has_lost_moment: false })
+    }
+
+    /// `None` if the partial file has no record. Some definitions may be missing then, so it is written from the start.
+    fn resume(args: &ExportArgs, scope: &Scope) -> Result<Option<Target>, Failure> {
         let name = Path::new(&args.file);
-        if args.is_to_standard_output() {
-            return Ok(Target { output: None, last_key: None });
-        }
-        if !args.resume {
-            return Ok(Target { output: Some(Output::create(name)?), last_key: None });
-        }
         let (output, last_line) = Output::resume(name)?;
         let last = last_line.map(|line| records::parse(&line)).transpose();
         let last = last.map_err(|reason| {
             let name = name.display();
             Failure::bad_input(format!("{name}.partial is not an export; its last line is invalid: {reason}"))
         })?;
-        let (output, last_key) = match last {
-            Some(Line::Record(record)) => (output, Some(scope.stored_key(record))),
-            // Some definitions may be missing, so the file is written from the start.
-            Some(Line::Keyspace(_)) | None => {
-                drop(output);
-                (Output::create(name)?, None)
-            }
-        };
-        Ok(Target { output: Some(output), last_key })
+
+        let Some(Line::Record(record)) = last else { return Ok(None) };
+        Ok(Some(Target {
+            output: Some(output),
+            last_key: Some(scope.stored_key(record)),
+            has_lost_moment: false,
+        }))
     }
 
     fn write(&mut self, line: &str, context: &Context) -> Result<(), Failure> {

@@ -68,7 +68,7 @@ Binary data is base64 in key_base64 and value_base64 instead. Import reads the o
 lines; each of them then counts as a line. A key can be a whole number. CSV and compressed files
 are refused.
 
-If the file was written by `export --keyspaces`, missing keyspaces are created. With --keyspace,
+Keyspaces that the file defines are created if they are missing. With --keyspace,
 keys are relative to the keyspace, as `export --keyspace` writes them.
 
 Keys of etcd clients are imported as by a restore: into a cluster whose etcd API was not used yet, and

@@ -66,8 +66,8 @@ impl KeyspaceMap {
     fn check(&self, name: &KeyspaceName, stored: &Key) -> Result<(), String> {
         let Some(keyspace) = self.named(name) else {
             return Err(format!(
-                "the key belongs to hash keyspace {name}, which does not exist in this cluster: export again with \
-                 --keyspaces, or create the keyspace with the same prefix and number of buckets first"
+                "the key belongs to hash keyspace {name}, which does not exist in this cluster: import the \
+                 definitions at the start of the export too, or create the keyspace with the same prefix and number of buckets first"
             ));
         };
         match keyspace.user_key(stored) {

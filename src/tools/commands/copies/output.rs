@@ -1,13 +1,15 @@
 //! The output file of an export.
 //!
 //! A regular file is written as `NAME.partial` by one process at a time, and gets its name when it is
-//! complete. Symbolic links are followed and kept. Pipes and devices are written directly.
+//! complete. Until then, `NAME.partial.at` has the timestamp of its records. Symbolic links are followed and kept. Pipes and devices are written directly.
 
 use std::fs::{File, OpenOptions, Permissions, TryLockError};
 use std::io::{BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
+
+use quorate_base::types::Timestamp;
 
 use crate::commands::common::failure::Failure;
 use crate::commands::common::records::LINE_BYTES_MAX;
@@ -104,6 +106,40 @@ impl Output {
         self.complete.is_some()
     }
 
+    /// The timestamp of the records in a partial file, if they have one.
+    pub fn saved_moment(&self) -> Option<Timestamp> {
+        let text = fs::read_to_string(self.moment_path()).ok()?;
+        // Without its line end, the number may be cut short.
+        text.strip_suffix('\n')?.parse().ok().map(Timestamp)
+    }
+
+    /// Saves the timestamp of the records that follow, or that they have none.
+    pub fn save_moment(&self, at: Option<Timestamp>) -> Result<(), Failure> {
+        if !self.is_resumable() || (at.is_some() && at == self.saved_moment()) {
+            return Ok(());
+        }
+
+        let path = self.moment_path();
+        let save = || {
+            if let Err(error) = fs::remove_file(&path)
+                && error.kind() != io::ErrorKind::NotFound
+            {
+                return Err(error);
+            }
+            let Some(at) = at else { return Ok(()) };
+            let mut file = File::create_new(&path)?;
+            writeln!(file, "{}", at.0)?;
+            file.sync_all()
+        };
+        save().map_err(|error| Failure::error(format!("{}: {error}", path.display())))
+    }
+
+    fn moment_path(&self) -> PathBuf {
+        let mut name = self.path.clone().into_os_string();
+        name.push(".at");
+        PathBuf::from(name)
+    }
+
     /// Writes bytes, buffered until [`Output::flush`].
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         let written = self.writer.write_all(bytes);
@@ -122,6 +158,9 @@ impl Output {
         let Some(complete) = &self.complete else {
             return Ok(());
         };
+        // While the partial file is still locked.
+        self.save_moment(None)?;
+
         let file = self.writer.get_ref();
         let finish = || {
             keep_access(file, complete)?;

@@ -68,7 +68,7 @@ impl RecordMapper {
 
     async fn define(&mut self, keyspace: Keyspace, context: &Context) -> Result<(), Failure> {
         if self.within.is_some() {
-            let reason = "the file contains definitions of keyspaces; import it without --keyspace";
+            let reason = "the file contains definitions of keyspaces; import it without --keyspace, or export it with --without-keyspaces";
             return Err(Failure::bad_input(reason));
         }
         if self.etcd.is_left_out() && keyspace.is_for_etcd() {
