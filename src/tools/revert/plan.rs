@@ -1,5 +1,5 @@
 //! The replacements of a revert, in key order. A large plan is in an unlinked temporary file, so memory does not depend on the
-//! number of keys.
+//! number of keys. The file is encrypted with a key that exists only in memory.
 
 use std::io::{Read as _, Seek as _, Write as _};
 use std::path::PathBuf;
@@ -13,6 +13,7 @@ use quorate_base::env::files::{DiskFiles, Files as _};
 use quorate_base::types::request::KeyVersion;
 use quorate_base::types::{Key, Timestamp, Ttl, Value};
 
+use crate::backup::keys::{BackupKey, Keys};
 use crate::backup::restorer::Replacement;
 use crate::revert::difference::{Counts, Planned};
 use crate::revert::disk_reserve::reserve_bytes;
@@ -29,6 +30,7 @@ type Row = (Key, Option<Value>, Timestamp, Option<Ttl>, Timestamp, bool);
 pub struct Plan {
     directory: PathBuf,
     file: SpooledTempFile,
+    key: BackupKey,
     /// The lengths of the batches in the file.
     lengths: Vec<usize>,
     batch: Vec<Row>,
@@ -43,6 +45,7 @@ impl Plan {
         Plan {
             directory,
             file,
+            key: Keys::default().another(),
             lengths: Vec::new(),
             batch: Vec::new(),
             batch_bytes: 0,
@@ -72,6 +75,8 @@ impl Plan {
         Ok(self.lengths.iter().map(|length| {
             let mut bytes = vec![0; *length];
             self.file.read_exact(&mut bytes)?;
+            let bytes =
+                self.key.open(bytes, &[]).ok_or_else(|| io::Error::other("the temporary file is damaged"))?;
             let rows: Vec<Row> =
                 value::decode("the temporary file", FORMAT, &bytes).map_err(io::Error::other)?;
             let planned = |(key, value, version, ttl, expected, needs_space)| Planned {
@@ -86,7 +91,7 @@ impl Plan {
         if mem::take(&mut self.batch_bytes) == 0 {
             return Ok(());
         }
-        let bytes = value::encode(FORMAT, &mem::take(&mut self.batch));
+        let bytes = self.key.seal(value::encode(FORMAT, &mem::take(&mut self.batch)), &[]);
         self.lengths.push(bytes.len());
         self.check_space(bytes.len()).and_then(|()| self.file.write_all(&bytes)).map_err(|error| {
             let directory = self.directory.display();
@@ -118,6 +123,24 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    #[test]
+    fn the_file_has_no_clear_text() {
+        let secret = Value::from("card 4111");
+        let record =
+            KeyVersion { key: secret.clone(), value: Some(secret.clone()), version: Timestamp(1), ttl: None };
+        let replacement = Replacement { record, expected: Timestamp::ZERO };
+        let mut plan = Plan::new(PathBuf::new());
+        plan.add(Planned { replacement: replacement.clone(), needs_space: false }).unwrap();
+
+        let batch = plan.batches().unwrap().next().unwrap().unwrap();
+        assert_eq!(batch[0].replacement, replacement);
+
+        let mut stored = Vec::new();
+        plan.file.rewind().unwrap();
+        plan.file.read_to_end(&mut stored).unwrap();
+        assert!(!stored.windows(secret.len()).any(|part| secret == part));
+    }
 
     #[test]
     fn a_large_plan_stops_above_the_reserve_of_the_node_in_its_directory() {
