@@ -34,6 +34,7 @@ use quorate_server::start::config::{ConfigError, Loaded};
 use quorate_server::start::options::LogFormat;
 use quorate_server::{Machine, Running, StartError};
 use quorate_tools::commands::common::failure::{EXIT_ERROR, Failure};
+use quorate_tools::commands::copies::backup_run::node::remove_folder;
 
 use crate::cli::{Cli, allocator};
 
@@ -74,6 +75,10 @@ pub struct Args {
     #[arg(long, hide = true)]
     stop_on_stdin_close: bool,
 
+    /// Remove this folder after the stop, which no second signal shortens. For a node whose parent process may be killed
+    #[arg(long, value_name = "DIR", hide = true, requires = "stop_on_stdin_close")]
+    remove_after_stop: Option<PathBuf>,
+
     /// Inject the faults that this file describes, for tests. The file is read ten times a second
     #[arg(long, value_name = "FILE", hide = true)]
     faults_file: Option<PathBuf>,
@@ -88,6 +93,16 @@ pub fn make_data_directory(path: &Path) -> Result<(), Failure> {
 
 /// Runs a node until it is stopped or fails.
 pub async fn run(args: Args) -> Result<(), Failure> {
+    let folder = args.remove_after_stop.clone();
+    Box::pin(serve(args)).await?;
+
+    let Some(folder) = folder else {
+        return Ok(());
+    };
+    remove_folder(&folder).map_err(|error| Failure::error(format!("remove {}: {error}", folder.display())))
+}
+
+async fn serve(args: Args) -> Result<(), Failure> {
     keep_new_files_private();
     let huge_pages = refuse_huge_pages();
     let unknown = unknown_variables(std::env::vars_os(), &known_variables()).map_err(invalid_options)?;
@@ -123,7 +138,8 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     let auto_join = options.auto_join;
     let mut running = tokio::select! {
         biased;
-        why = stops.next() => {
+        // An abandoned start could still create files in a folder that is being removed.
+        why = stops.next(), if args.remove_after_stop.is_none() => {
             info!(why, "stopped before the node was up");
             return Ok(());
         }
@@ -147,7 +163,11 @@ pub async fn run(args: Args) -> Result<(), Failure> {
             error!(reason, "node failed");
             Err(Failure::new(EXIT_FATAL, reason))
         }
-        why = stops.next() => stop(running, stops, why).await,
+        why = stops.next() => match args.remove_after_stop {
+            // A service manager sends SIGTERM as soon as the parent process has ended.
+            Some(_) => running.stop().await.map_err(not_started),
+            None => stop(running, stops, why).await,
+        },
         never = announce_readiness(ready, &was_ready) => match never {},
     }
 }

@@ -302,7 +302,7 @@ fn has_ended(process: u32) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_run_leaves_no_node_and_the_next_one_removes_its_data() {
+async fn a_killed_run_leaves_neither_its_node_nor_its_data() {
     let (rig, paths) = (Rig::start_nodes(1, &[]).await, Paths::new());
     run(&rig.endpoints(), "put a 1").await;
     let mut killed = BackupRun::start(&rig.endpoints(), &paths.proving());
@@ -312,12 +312,29 @@ async fn a_killed_run_leaves_no_node_and_the_next_one_removes_its_data() {
     assert!(!has_ended(node));
     killed.process.kill().await.unwrap();
     until("the node ends", async || has_ended(node)).await;
-    assert!(folder.exists());
+    assert!(!folder.exists());
 
+    // What is left if the node is killed too.
+    fs::create_dir_all(folder.join("node/data")).unwrap();
+    fs::write(folder.join("log"), "").unwrap();
     let mut restarted = BackupRun::start(&rig.endpoints(), &paths.proving());
     until("the folder is removed", async || !folder.exists()).await;
     assert!(restarted.next_backup().await["previous"].is_string(), "the chain is continued");
     restarted.terminate().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_encrypted_backup_is_proved_only_in_a_chosen_directory() {
+    let (rig, paths) = (Rig::start_nodes(1, &[]).await, Paths::new());
+    let key_file = paths.directory.path().join("backup.keys").display().to_string();
+    run(&rig.endpoints(), &format!("backup new-key {key_file}")).await;
+
+    let mut backups = BackupRun::start(&rig.endpoints(), &format!("{} --key-file {key_file}", paths.place));
+    let result =
+        backups.next("a proof", |line| line["proved"].is_string() || line["kind"] == "INVALID").await;
+    assert!(result["error"].as_str().is_some_and(|error| error.contains("--prove-dir")), "{result}");
+    backups.next_backup().await;
+    backups.terminate().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

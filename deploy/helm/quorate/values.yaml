@@ -104,8 +104,8 @@ backup:
     keep: ""
     # How often a backup is restored into a temporary node and compared: hourly, daily, weekly, never, or a time.
     prove: daily
-    # The volume of that node, which is deleted with the pod. Its data is not encrypted. It needs three times the size of
-    # all keys and values, plus 1 GiB. Empty: the same as in `storage`.
+    # The volume of that node, which is deleted with the pod. It needs three times the size of all keys and values, plus
+    # 1 GiB. Empty: the same as in `storage`, so it is encrypted if the volumes of the nodes are.
     proveStorage:
       size: ""
       className: ""

@@ -4,7 +4,7 @@
 //! what is due there.
 
 pub mod metrics;
-mod node;
+pub mod node;
 mod prove;
 mod agenda;
 mod steps;
@@ -48,11 +48,12 @@ key file is read again for each backup.
 last proved backup is kept in any case, and so are as many full ones as --keep divided by --every.
 
 A proof compares a new backup with the cluster, restores it into a temporary node on this machine, and
-compares again. That node has all data in clear text, in a new folder below --prove-dir.
+compares again. That node stores all data unencrypted, in a new folder below --prove-dir. So with
+--key-file, proofs fail until you choose that directory; backups continue.
 
 Example:
   quorate backup run /backups --keep 7d
-  quorate backup run s3://backups/quorate --keep 30d --key-file backup.keys --listen-metrics 0.0.0.0:7405
+  quorate backup run s3://backups/quorate --keep 30d --key-file backup.keys --prove-dir /encrypted/proofs
   quorate backup run /backups --every 1h --changes-every 1m --keep 2d --prove weekly")]
 pub struct RunArgs {
     /// Directory or s3://BUCKET/PATH for the backups of one or more clusters
@@ -70,7 +71,7 @@ pub struct RunArgs {
     #[arg(long, value_name = "TIME", default_value = "daily", value_parser = parse_interval)]
     prove: Interval,
     /// Directory for the temporary node of a proof. It needs three times the size of all keys and values, and 1 GiB
-    /// [default: TMPDIR, or /var/tmp]
+    /// [default without --key-file: TMPDIR, or /var/tmp]
     #[arg(long, value_name = "DIR")]
     prove_dir: Option<PathBuf>,
     #[command(flatten)]
@@ -93,6 +94,17 @@ struct Interval(Option<Duration>);
 impl RunArgs {
     fn prove_dir(&self) -> PathBuf {
         self.prove_dir.clone().unwrap_or_else(temporary_directory)
+    }
+
+    /// Data that is encrypted in the backups is stored in clear text only where the user has said so.
+    fn check_may_prove(&self) -> Result<(), Failure> {
+        if self.encryption.key_file.is_none() || self.prove_dir.is_some() {
+            return Ok(());
+        }
+        Err(Failure::bad_input(
+            "the backups are encrypted, but the temporary node of a proof would store their data in clear text; name a \
+             directory on an encrypted disk with --prove-dir, or use --prove never",
+        ))
     }
 
     /// `None` if no incremental backup fits between two full ones.
@@ -130,7 +142,7 @@ pub async fn run(args: RunArgs, context: &Context) -> Result<(), Failure> {
     }
     open_store(&args.place, args.encryption.key_file.as_deref())?;
     context.admin()?;
-    if args.prove.0.is_some() {
+    if args.prove.0.is_some() && args.check_may_prove().is_ok() {
         node::check_dir(&args.prove_dir())?;
     }
     let metrics = Metrics::start(&args).await?;

@@ -4,8 +4,8 @@
 //! PROVE-DIR/quorate-proof-1597676574/    log, node/certs, node/data
 //! ```
 //!
-//! The child ends when its standard input is closed, so it does not outlive this process. Both have the log open, and share a
-//! lock on it. So a folder whose log is not locked is used by no process, and only such folders are removed.
+//! When its standard input is closed, the child ends and removes the folder, so neither outlives this process. If both are killed,
+//! the next run removes it. Both have the log open, and share a lock on it. So a folder whose log is not locked is used by no process, and only such folders are removed.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, TcpListener};
@@ -80,6 +80,7 @@ impl TemporaryNode {
         // The node shares the memory of this command.
         command.args(["--cache-bytes", "64MiB"]);
         command.arg("--data-dir").arg(folder.path.join(CONTENT).join("data"));
+        command.arg("--remove-after-stop").arg(&folder.path);
         command.arg("--tls-dir").arg(certificates.directory(NODE_NAME));
         command.args(engine.into_iter().flat_map(|engine| ["--engine", engine]));
         // The variables are meant for the real cluster and its storage. Ctrl-C must reach only this process.
@@ -179,7 +180,7 @@ impl LockedFolder {
             log.lock()?;
             fs::rename(&draft, path.join(LOG)).map(|()| log)
         });
-        let log = log.inspect_err(|_| drop(remove(&path)))?;
+        let log = log.inspect_err(|_| drop(remove_folder(&path)))?;
         Ok(LockedFolder { path, log })
     }
 
@@ -191,7 +192,7 @@ impl LockedFolder {
 impl Drop for LockedFolder {
     fn drop(&mut self) {
         // What remains is removed, or reported, before the next proof.
-        let _ = remove(&self.path);
+        let _ = remove_folder(&self.path);
     }
 }
 
@@ -219,7 +220,7 @@ pub(super) fn remove_abandoned(dir: &Path) -> Result<bool, String> {
     for path in fs::read_dir(dir).into_iter().flatten().flatten().filter(is_own).map(|entry| entry.path()) {
         match File::options().append(true).open(path.join(LOG)) {
             Ok(log) if log.try_lock().is_ok() => {
-                remove(&path).map_err(|error| format!("remove {}: {error}", path.display()))?;
+                remove_folder(&path).map_err(|error| format!("remove {}: {error}", path.display()))?;
             }
             Ok(_) => is_any_used = true,
             Err(_) => {}
@@ -228,7 +229,8 @@ pub(super) fn remove_abandoned(dir: &Path) -> Result<bool, String> {
     Ok(is_any_used)
 }
 
-fn remove(folder: &Path) -> io::Result<()> {
+/// Removes the folder of a temporary node, its data first.
+pub fn remove_folder(folder: &Path) -> io::Result<()> {
     [&folder.join(CONTENT), folder].into_iter().try_for_each(|path| match fs::remove_dir_all(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,

@@ -203,6 +203,8 @@ impl<'a> Steps<'a> {
         backup: LastBackup,
         interval: Duration,
     ) -> Result<ProofChoice, Failure> {
+        self.args.check_may_prove()?;
+
         let stock = &seen.stock;
         if let Some(proof) = &seen.proof {
             let wait = stock.until_after(&proof.backup, interval);
