@@ -4213,7 +4213,7 @@ pub struct CopyAccessResponse {
     /// The user of the caller. Empty for a node certificate, and for a certificate without a user.
     #[prost(string, tag = "2")]
     pub caller: ::prost::alloc::string::String,
-    /// Whether the caller has the level ADMIN. Otherwise the salt and the hash of each password are zeros.
+    /// Whether the caller has the level ADMIN.
     #[prost(bool, tag = "3")]
     pub is_admin: bool,
 }
@@ -4846,8 +4846,8 @@ pub mod administration_client {
                 .insert(GrpcMethod::new("quorate.v1.Administration", "ListAccess"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns all users and roles, for a backup or a standby. Needs the level OPERATE and the right to read all keys.
-        /// INVALID_ARGUMENT if the node has no TLS.
+        /// Returns all users and roles with the hashes of their tokens and passwords, for a backup or a standby. Needs the level
+        /// OPERATE and the right to read all keys. INVALID_ARGUMENT if the node has no TLS.
         pub async fn copy_access(
             &mut self,
             request: impl tonic::IntoRequest<super::CopyAccessRequest>,
@@ -4981,8 +4981,8 @@ pub mod administration_server {
             tonic::Response<super::ListAccessResponse>,
             tonic::Status,
         >;
-        /// Returns all users and roles, for a backup or a standby. Needs the level OPERATE and the right to read all keys.
-        /// INVALID_ARGUMENT if the node has no TLS.
+        /// Returns all users and roles with the hashes of their tokens and passwords, for a backup or a standby. Needs the level
+        /// OPERATE and the right to read all keys. INVALID_ARGUMENT if the node has no TLS.
         async fn copy_access(
             &self,
             request: tonic::Request<super::CopyAccessRequest>,

@@ -280,15 +280,15 @@ pub struct AccessCopy {
     pub table: AccessTable,
     /// The user that has read it; `None` for `root` and `certified`.
     pub caller: Option<AccessName>,
-    /// Whether the caller has the level `admin`. Otherwise all passwords are [`StoredPassword::HIDDEN`].
+    /// Whether the caller has the level `admin`.
     pub is_admin: bool,
 }
 
 impl AccessCopy {
-    /// What a caller may see of a table. Hashes of tokens reveal nothing, but a short password can be guessed from its hash.
+    /// What a copy needs of a table. It has the hashes of tokens and passwords, but nothing with which a caller can log in.
     pub fn new(mut table: AccessTable, caller: Option<AccessName>, is_admin: bool) -> AccessCopy {
         for password in table.users.iter_mut().filter_map(|user| user.password.as_mut()) {
-            *password = if is_admin { password.without_secret() } else { StoredPassword::HIDDEN };
+            *password = password.without_secret();
         }
         AccessCopy { table, caller, is_admin }
     }

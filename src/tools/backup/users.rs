@@ -20,7 +20,7 @@ pub fn decode(manifest: &Manifest) -> Result<Option<AccessTable>, String> {
     table.map_err(|reason| format!("the users and roles of the backup are damaged: {reason}"))
 }
 
-/// Names the users whose passwords the backup could not read, if there are any.
+/// Names the users whose passwords the backup lacks, if there are any. Before 0.11.0, only the level admin could read them.
 pub fn missing_passwords(table: &AccessTable) -> Option<String> {
     let hidden = table.users.iter().filter(|user| user.password == Some(StoredPassword::HIDDEN));
     let names: Vec<&str> = hidden.map(|user| user.name.as_str()).collect();
@@ -28,8 +28,8 @@ pub fn missing_passwords(table: &AccessTable) -> Option<String> {
         return None;
     }
     Some(format!(
-        "the backup lacks the passwords of these users, which only the level admin can read: {}; make backups with that \
-         level, or run `quorate user password NAME` after a restore",
+        "the backup lacks the passwords of these users, which earlier releases show only to the level admin: {}; run \
+         `quorate user password NAME` after a restore",
         names.join(", ")
     ))
 }
@@ -45,4 +45,27 @@ fn table_in(text: &str) -> Result<AccessTable, String> {
         return Err(format!("role {name} is missing"));
     }
     Ok(table)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_base::types::access::AccessUser;
+
+    #[test]
+    fn users_whose_passwords_an_earlier_release_has_hidden_are_named() {
+        let user = |name: &str, password| AccessUser {
+            name: name.parse().unwrap(),
+            roles: Vec::new(),
+            tokens: Vec::new(),
+            certificates: Vec::new(),
+            password,
+            change: 0,
+        };
+        let mut table = AccessTable { users: vec![user("ann", None)], ..AccessTable::default() };
+        assert_eq!(missing_passwords(&table), None);
+
+        table.users.push(user("bob", Some(StoredPassword::HIDDEN)));
+        assert!(missing_passwords(&table).unwrap().contains(": bob;"));
+    }
 }

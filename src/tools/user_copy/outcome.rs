@@ -158,7 +158,7 @@ impl Outcome {
                 copy.password = namesake.and_then(|namesake| namesake.password);
             }
             if user.password.is_some() && copy.password.is_none() {
-                self.warnings.push(format!("user {name} lacks its password, which only the level admin can read; set it with `quorate user password {name}`"));
+                self.warnings.push(format!("user {name} lacks its password, which earlier releases show only to the level admin; set it with `quorate user password {name}`"));
             }
 
             if let Some(kept) = self.users.get(name) {

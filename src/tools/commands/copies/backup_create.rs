@@ -59,8 +59,7 @@ pub(super) const NOT_CONTINUED: &str = "NOT_CONTINUED";
 The backup contains every write that was acknowledged before the command was started. It is in a new
 folder below PLACE/CLUSTER-ID. In a directory, only the owner can read it. A standby is read at the
 end of its last round; more than 30 seconds behind its source, it gives no complete backup. With TLS,
-a backup of all keys also has the users and roles; it has their passwords only if the caller has the
-level admin.
+a backup of all keys also has the users and roles.
 
 For s3://BUCKET/PATH, the variables AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN and
 AWS_REGION have their usual meaning, and so do those for roles on EKS and ECS. AWS_ENDPOINT_URL is

@@ -50,7 +50,7 @@ pub struct RunArgs {
     #[command(flatten)]
     source: SourceArgs,
     /// Also copy users and roles, every 10 seconds. They replace those of the same name. Needs the level admin in the
-    /// standby, and for passwords in the source too
+    /// standby
     #[arg(long)]
     users: bool,
     /// After each round, write the time up to which the standby is complete to this file, for Prometheus

@@ -111,8 +111,8 @@ class AdministrationServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def CopyAccess(self, request, context):
-        """Returns all users and roles, for a backup or a standby. Needs the level OPERATE and the right to read all keys.
-        INVALID_ARGUMENT if the node has no TLS.
+        """Returns all users and roles with the hashes of their tokens and passwords, for a backup or a standby. Needs the level
+        OPERATE and the right to read all keys. INVALID_ARGUMENT if the node has no TLS.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
