@@ -100,6 +100,12 @@ async fn callers_keep_their_rights_after_a_restore() {
 
     let older = "--only-users --backup $(find . -type d -name '20*Z-*' -printf '%f\\n' | sort | head -1)";
     site.expect(&restore.replace("--users", older), 0, "deleted after this backup return").await;
+
+    site.run("quorate backup create own --tls-dir certs/n1 && quorate user delete shop --tls-dir certs/n1")
+        .await;
+    site.run("quorate backup create own --tls-dir certs/n1").await;
+    let older = "quorate restore own --users --backup $(ls own/* | head -1) --tls-dir certs/n1";
+    site.expect(older, 0, "restored 0 users").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -160,15 +160,15 @@ async fn a_dry_run_counts_the_missing_keys_and_a_restore_of_nothing_says_why() {
 }
 
 #[tokio::test]
-async fn a_prefix_inside_a_hash_keyspace_gets_a_warning() {
+async fn a_prefix_inside_a_hash_keyspace_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().to_str().unwrap();
     let cluster = with_keyspaces().await;
-    for (prefix, is_warned) in [("orders/1", true), ("orders/", false), ("users/1", false), ("", false)] {
+    for (prefix, code) in [("orders/", 0), ("orders/1", 3), ("users/1", 0), ("", 0)] {
         for command in [&["backup", "create"][..], &["restore"]] {
             let result = run_command(&cluster, &[command, &[path, "--prefix", prefix]].concat()).await;
-            assert_code(&result, 0);
-            assert_eq!(result.err.contains("use --prefix orders/"), is_warned, "{prefix}: {}", result.err);
+            assert_code(&result, code);
+            assert_eq!(result.err.contains("use --prefix orders/"), code == 3, "{prefix}: {}", result.err);
         }
     }
 }
@@ -277,6 +277,24 @@ async fn a_damaged_file_is_named_and_not_restored() {
         std::fs::write(&file, whole).unwrap();
     }
     assert_code(&run_command(&cluster, &["backup", "verify", path]).await, 0);
+}
+
+#[tokio::test]
+async fn prune_keeps_the_last_proved_backup() {
+    let (cluster, place) = (Cluster::new(), Place::new());
+    let mut names = Vec::new();
+    for number in 0..4 {
+        cluster.store("k", number.to_string());
+        names.push(place.create(&cluster, &[]).await.0);
+    }
+    for name in &names[..2] {
+        let proof = json!({ "backup": name, "full_backup": name, "records": 1, "records_in_files_only": 0, "seconds": 0 });
+        std::fs::write(place.folder(&cluster, name).join("proof.json"), proof.to_string()).unwrap();
+    }
+
+    assert_code(&place.run(&cluster, &["backup", "prune", "PLACE", "--keep", "1"]).await, 0);
+    let kept: Vec<bool> = names.iter().map(|name| place.folder(&cluster, name).exists()).collect();
+    assert_eq!(kept, [false, true, false, true]);
 }
 
 #[tokio::test]

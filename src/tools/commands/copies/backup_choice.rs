@@ -88,15 +88,16 @@ impl BackupArgs {
         Ok((store, chain))
     }
 
-    /// The backup whose users belong to a chain: the named one, or else the newest one of all keys. With an earlier one, deleted
-    /// users would return.
+    /// The backup whose users belong to a chain: the newest one of all keys, since deleted users would return with an earlier
+    /// one. `--backup` selects it only if nothing else is restored.
     pub(super) async fn for_users(
         &self,
+        is_only_users: bool,
         store: &Store,
         chain: &Chain,
         context: &Context,
     ) -> Result<Backup, Failure> {
-        if self.backup.is_some() {
+        if self.backup.is_some() && is_only_users {
             context.note("warning: users and tokens that were deleted after this backup return; --dry-run lists its users");
             return Ok(chain.last().clone());
         }
@@ -108,7 +109,9 @@ impl BackupArgs {
         while let Some((_, backup)) = backups.next().await {
             let backup = match backup {
                 Err(error) if error.is_of_bad_backup() => {
-                    return Err(Failure::bad_input(format!("{error}{CHOOSE_ANOTHER}")));
+                    return Err(Failure::bad_input(format!(
+                        "{error}; nothing was changed; restore the users of another backup with --only-users --backup NAME"
+                    )));
                 }
                 backup => backup?,
             };

@@ -107,18 +107,25 @@ async fn check_together<'a>(
     Ok(files)
 }
 
-/// In a hash keyspace, the bucket comes before the key. So a `--prefix` with the beginning of a key does not find it.
-pub fn warn_of_hash_keyspace(range: &KeyRange, keyspaces: &[Definition], context: &Context) {
-    for Definition { keyspace, retired } in keyspaces {
+/// In a hash keyspace, the bucket comes before the key. So a `--prefix` with the beginning of a key does not find it. Returns the
+/// explanation for such a range.
+pub fn explain_buckets(range: &KeyRange, keyspaces: &[Definition]) -> Option<String> {
+    let Definition { keyspace, .. } = keyspaces.iter().find(|Definition { keyspace, retired }| {
         let is_part = keyspace.reaches_into(range) && !range.covers(&keyspace.range());
-        if is_part && !retired && matches!(keyspace.layout, Layout::Hash(_)) {
-            context.environment.notify(format!(
-                "warning: this prefix selects buckets of the hash keyspace {}, not keys that begin with it; for all its \
-                 keys, use --prefix {}",
-                keyspace.name,
-                keyspace.prefix.escape_ascii()
-            ));
-        }
+        is_part && !retired && matches!(keyspace.layout, Layout::Hash(_))
+    })?;
+    Some(format!(
+        "this prefix selects buckets of the hash keyspace {}, not keys that begin with it; for all its keys, use --prefix {}",
+        keyspace.name,
+        keyspace.prefix.escape_ascii()
+    ))
+}
+
+/// Fails if a backup or a restore of the range would lack keys that the user has meant.
+pub fn check_hash_keyspaces(range: &KeyRange, keyspaces: &[Definition]) -> Result<(), Failure> {
+    match explain_buckets(range, keyspaces) {
+        Some(reason) => Err(Failure::bad_input(format!("{reason}; nothing was changed"))),
+        None => Ok(()),
     }
 }
 

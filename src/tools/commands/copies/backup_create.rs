@@ -43,7 +43,7 @@ use crate::commands::common::failure::{EXIT_PARTIAL, Failure};
 use crate::commands::common::progress::Progress;
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
-use crate::commands::copies::backup_common::{open_store, problems, warn_of_hash_keyspace, with_ticks};
+use crate::commands::copies::backup_common::{check_hash_keyspaces, open_store, problems, with_ticks};
 use crate::commands::copies::backup_keys::EncryptionArgs;
 use crate::commands::copies::gauges;
 use crate::standby::reading;
@@ -292,7 +292,7 @@ async fn plan(
         check_complete(&survey, mixed.as_ref(), defined.as_ref().err())?;
     }
     match &defined {
-        Ok(defined) => warn_of_hash_keyspace(&range, &defined.keyspaces, context),
+        Ok(defined) => check_hash_keyspaces(&range, &defined.keyspaces)?,
         Err(error) => {
             context.environment.notify(format!("the backup will lack keyspaces, rules and settings: {error}"))
         }

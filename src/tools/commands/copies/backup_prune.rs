@@ -6,6 +6,7 @@ use serde_json::json;
 use quorate_base::env::clock::Clock;
 
 use crate::backup::catalog::{Candidate, Finding, Folder, Scope};
+use crate::backup::proof::Proof;
 use crate::backup::reader::ReadError;
 use crate::backup::store::Store;
 use crate::backup::{catalog, reader, running};
@@ -20,7 +21,7 @@ Keeps the newest complete backups, whatever their age, and everything that is ne
 of them. Incremental backups do not count. Backups of different key ranges are counted separately.
 Deletes unfinished backups when a complete one is an hour newer, unless they have run within the last
 hour. Backups of other clusters in the same place are not touched. A backup that lacks a file does
-not count, and one whose manifest cannot be fetched stays.
+not count, and one whose manifest cannot be fetched stays. So does the last one that was proved.
 
 Example:
   quorate backup prune /backups --keep 14")]
@@ -46,7 +47,11 @@ pub async fn run(args: PruneArgs, context: &Context) -> Result<(), Failure> {
     };
     let folders = store.folders(&Scope::of_cluster(&cluster.to_string())).await.map_err(ReadError::from)?;
     let candidates = reader::candidates(&store, folders, &[]).await?;
-    let deletable = not_running(&store, catalog::deletable(&candidates, cluster, args.keep as usize)).await?;
+    let mut old = catalog::deletable(&candidates, cluster, args.keep as usize);
+    if let Some(proof) = last_proof(&store, &candidates).await? {
+        old.retain(|folder| !proof.chain().contains(&folder.name));
+    }
+    let deletable = not_running(&store, old).await?;
     if let Some(warning) = warning_of_unknown(&candidates).filter(|_| !args.quiet) {
         context.environment.notify(warning);
     }
@@ -54,6 +59,16 @@ pub async fn run(args: PruneArgs, context: &Context) -> Result<(), Failure> {
         delete(&store, &deletable).await.result?;
     }
     if args.quiet { Ok(()) } else { print(&deletable, args.dry_run, context) }
+}
+
+async fn last_proof(store: &Store, backups: &[Candidate]) -> Result<Option<Proof>, Failure> {
+    let is_complete = |backup: &&Candidate| backup.content().is_some_and(|content| content.is_complete);
+    for backup in backups.iter().rev().filter(is_complete) {
+        if let Some(proof) = Proof::read(store, &backup.folder).await? {
+            return Ok(Some(proof));
+        }
+    }
+    Ok(None)
 }
 
 /// Tells of the backups that are [`Finding::Unknown`], with the reason of the newest one.

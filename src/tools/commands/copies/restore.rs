@@ -36,7 +36,7 @@ use crate::commands::common::failure::{EXIT_BAD_INPUT, Failure};
 use crate::commands::common::progress::Progress;
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
-use crate::commands::copies::backup_common::{check_files, problems, warn_of_hash_keyspace, with_ticks};
+use crate::commands::copies::backup_common::{check_files, check_hash_keyspaces, problems, with_ticks};
 use crate::commands::copies::new_history;
 pub use crate::commands::copies::restore_args::RestoreArgs;
 use crate::commands::copies::restore_as::Renaming;
@@ -56,7 +56,8 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
 
     let mut users = None;
     if args.users || args.only_users {
-        users = Some(BackupUsers::of(&args.backup.for_users(&store, &chain, context).await?)?);
+        users =
+            Some(BackupUsers::of(&args.backup.for_users(args.only_users, &store, &chain, context).await?)?);
     }
     if let Some(users) = users.as_ref().filter(|_| args.only_users) {
         let report = if args.dry_run {
@@ -76,7 +77,7 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
         )));
     }
     let restore = Restore::of_args(&args, &store, &chain, context)?;
-    warn_of_hash_keyspace(&restore.selection.range, &definitions::keyspaces(&restore.definitions), context);
+    check_hash_keyspaces(&restore.selection.range, &definitions::keyspaces(&restore.definitions))?;
     if args.dry_run {
         if users.is_none()
             && let Ok(admin) = context.admin()

@@ -29,9 +29,9 @@ instead, which also replaces wrong values. With --as, a keyspace is restored
 into a new one, which gets its layout and its placement rules, but not its limits or roles. A
 keyspace that was deleted in this cluster can be restored only with --as.
 
-With --users, the users and roles of the newest backup, or of --backup, are restored before the keys.
-This needs the level admin. Those that the cluster has are kept. A user that conflicts with them is
-skipped, and the command exits with 1 after it has restored the rest.
+With --users, the users and roles of the newest backup are restored before the keys. This needs the
+level admin. Those that the cluster has are kept. A user that conflicts with them is skipped, and the
+command exits with 1 after it has restored the rest.
 
 All needed files are checked before anything is changed.
 
@@ -71,7 +71,7 @@ pub struct RestoreArgs {
     /// Also restore the users and roles, with their tokens, passwords and names of certificates
     #[arg(long)]
     pub(super) users: bool,
-    /// Restore the users and roles, but no keys
+    /// Restore the users and roles, but no keys. With --backup, those of that backup
     #[arg(long, conflicts_with_all = ["prefix", "keyspace", "without_keyspace", "without_etcd"])]
     pub(super) only_users: bool,
     /// Restore a backup that is not complete

@@ -19,7 +19,7 @@ use crate::commands::common::moment::{Moment, Purpose};
 use crate::commands::common::progress::Steps;
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
-use crate::commands::copies::backup_common::{warn_of_hash_keyspace, with_ticks};
+use crate::commands::copies::backup_common::{explain_buckets, with_ticks};
 use crate::commands::data::keys::{EncodingArgs, KeyspaceArgs, RangeArgs};
 use crate::commands::past::backups::{Backups, BackupsArgs};
 use crate::commands::past::revert_mistake::{MistakeArgs, plan_undo};
@@ -346,7 +346,10 @@ async fn keyspaces(args: &RevertArgs, context: &Context) -> Result<Vec<Definitio
 }
 
 fn warn_of_keyspaces(range: &KeyRange, known: &[Definition], context: &Context) {
-    warn_of_hash_keyspace(range, known, context);
+    // No refusal, since the undo of a deletion has the same prefix as that had.
+    if let Some(reason) = explain_buckets(range, known) {
+        context.environment.notify(format!("warning: {reason}"));
+    }
     for Definition { keyspace, retired } in known.iter().filter(|it| it.keyspace.reaches_into(range)) {
         let name = &keyspace.name;
         if !retired && keyspace.is_for_etcd() {
