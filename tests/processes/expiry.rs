@@ -73,7 +73,7 @@ async fn exports_and_backups_keep_the_time_to_live() {
     run(nodes, "put --keyspace k b 2 --ttl 2h").await;
     run(nodes, &format!("backup create {place}/backups --incremental")).await;
     run(nodes, &format!("export {place}/all.jsonl --keyspaces")).await;
-    for command in [format!("restore {place}/backups"), format!("import {place}/all.jsonl")] {
+    for command in [format!("restore {place}/backups --keep-expired"), format!("import {place}/all.jsonl")] {
         run(nodes, "delete --all").await;
         run(nodes, &command).await;
         assert!(run(nodes, "scan --prefix a -o json").await.contains(r#""ttl_s":3600"#), "{command}");
@@ -82,6 +82,28 @@ async fn exports_and_backups_keep_the_time_to_live() {
             "{command}"
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_revives_no_session_and_outlasts_the_locks_of_the_lost_cluster() {
+    let (lost, directory) = (Rig::start_nodes(1, &[]).await, tempfile::tempdir().unwrap());
+    let (nodes, place) = (&lost.endpoints(), directory.path().display());
+    run(nodes, "put long 1 --ttl 1h").await;
+    run(nodes, "put short 1 --ttl 6s").await;
+    run(nodes, &format!("backup create {place}")).await;
+    until("the short time ends", async || is_gone(nodes, "short").await).await;
+    drop(lost);
+
+    let lost_at = Instant::now();
+    let rig = Rig::start_nodes(1, &[]).await;
+    let nodes = &rig.endpoints();
+    let restored = run(nodes, &format!("restore {place}")).await;
+    assert!(restored.contains("restored 1 record") && restored.contains("1 expired"), "{restored}");
+    assert!(lost_at.elapsed() >= Duration::from_secs(6));
+    assert!(is_gone(nodes, "short").await);
+
+    let long: serde_json::Value = serde_json::from_str(&run(nodes, "scan -o json").await).unwrap();
+    assert!((3_300..=3_594).contains(&long["ttl_s"].as_u64().unwrap()), "{long}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

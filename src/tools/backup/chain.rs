@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_base::types::overview::Arrangement;
-use quorate_base::types::{Key, KeyRange, Timestamp};
+use quorate_base::types::{ClusterId, Key, KeyRange, Timestamp};
 
 use crate::backup::catalog::Folder;
 use crate::backup::definitions;
@@ -101,6 +101,11 @@ pub fn read_together<'a>(files: impl Iterator<Item = DataFile<'a>>) -> usize {
 }
 
 impl Chain {
+    /// Whether these are backups of that cluster.
+    pub fn is_of(&self, cluster: ClusterId) -> bool {
+        self.last().manifest.cluster == cluster.to_string()
+    }
+
     /// The timestamp after which the first backup has only changes; `None` if the chain is complete.
     pub fn changes_since(&self) -> Option<Timestamp> {
         self.backups[0].manifest.changes_since()

@@ -43,4 +43,5 @@ pub mod versions;
 pub mod proof;
 pub mod window;
 pub mod restorer;
+pub mod lifetimes;
 pub mod etcd;

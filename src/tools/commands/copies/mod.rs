@@ -20,6 +20,7 @@ pub mod backup_choice;
 pub mod backup_verify;
 mod restore_args;
 mod restore_as;
+mod restore_expiry;
 mod restore_parts;
 mod restore_selection;
 mod restore_users;

@@ -13,6 +13,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
 use quorate_api::wire::request::OverviewQuery;
+use quorate_base::env::clock::Clock;
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::in_parallel;
 use quorate_base::types::keyspace::{Definition, Keyspace, KeyspaceName};
@@ -40,6 +41,7 @@ use crate::commands::copies::backup_common::{check_files, check_hash_keyspaces, 
 use crate::commands::copies::new_history;
 pub use crate::commands::copies::restore_args::RestoreArgs;
 use crate::commands::copies::restore_as::Renaming;
+use crate::commands::copies::restore_expiry::Expiry;
 use crate::commands::copies::restore_parts;
 use crate::commands::copies::restore_selection::Selection;
 use crate::commands::copies::restore_users::{BackupUsers, UsersReport, warn_of_open_keys};
@@ -94,7 +96,7 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
     restore.run(&args, users.as_ref()).await
 }
 
-/// Restores a whole backup, whose files were checked, into an empty cluster.
+/// Restores a whole backup, whose files were checked, into an empty cluster. Keys get their full time to live.
 pub(super) async fn all(store: &Store, chain: &Chain, context: &Context) -> Result<(), Failure> {
     users::decode(&chain.last().manifest).map_err(Failure::error)?;
     let definitions = definitions_of(chain)?;
@@ -103,7 +105,7 @@ pub(super) async fn all(store: &Store, chain: &Chain, context: &Context) -> Resu
     let (kv, admin) = (context.kv()?.outlasting_overload(), context.admin()?);
     let age = restore.wait_for_clock(&admin).await?;
     restore.prepare(&kv, &admin).await?;
-    restore.store_all(age, &kv, &admin).await.map(drop)
+    restore.store_all(age, None, &kv, &admin).await.map(drop)
 }
 
 /// What is done with the selected records.
@@ -111,8 +113,8 @@ pub(super) async fn all(store: &Store, chain: &Chain, context: &Context) -> Resu
 enum Handling<'a> {
     Count,
     /// Counts as stored those that the cluster lacks. Gives up on a shard after this time.
-    Compare(&'a Kv, Duration),
-    Store(&'a Kv),
+    Compare(&'a Kv, Duration, Option<&'a Expiry>),
+    Store(&'a Kv, Option<&'a Expiry>),
 }
 
 /// A restore of some keys of a backup.
@@ -179,17 +181,19 @@ impl<'a> Restore<'a> {
         }
 
         let age = self.wait_for_clock(&admin).await?;
+        let expiry = if args.lets_keys_expire() { Some(self.expiry(age, &admin).await?) } else { None };
         let report = match users {
             Some(users) => users.restore(&admin, context).await?,
             None => UsersReport::default(),
         };
         new_history::before_restore(args, chain, &self.selection, context).await?;
         self.prepare(&kv, &admin).await?;
-        let stored = until_interrupted(self.store_all(age, &kv, &admin)).await;
+        let stored = until_interrupted(self.store_all(age, expiry.as_ref(), &kv, &admin)).await;
         let stored = stored.map_err(|failure| failure.unfinished("restore", &next_step))?;
 
-        print_result(chain, stored, started.elapsed(), &report, context)?;
-        explain_if_nothing(stored, context);
+        let expired = expiry.as_ref().map_or(0, Expiry::expired);
+        print_result(chain, stored, expired, started.elapsed(), &report, context)?;
+        explain_if_nothing(stored, expired, context);
         report.check_none_skipped()
     }
 
@@ -250,6 +254,14 @@ impl<'a> Restore<'a> {
         wait_for_clock(admin, first_key.clone(), self.chain.at).await
     }
 
+    /// `age` is that of the restored state. A source is lost before the nodes of its successor start.
+    async fn expiry(&self, age: Duration, admin: &Admin) -> Result<Expiry, Failure> {
+        let target = admin.status(None).await?;
+        let lost_for =
+            if self.chain.is_of(target.cluster) { None } else { Some(Duration::from_secs(target.uptime_s)) };
+        Ok(Expiry::new(self.chain.at.wall_ms() + age.as_millis() as u64, lost_for))
+    }
+
     /// Creates what must exist before the records.
     async fn prepare(&self, kv: &Kv, admin: &Admin) -> Result<(), Failure> {
         if let Some(renaming) = &self.renaming {
@@ -269,8 +281,14 @@ impl<'a> Restore<'a> {
     }
 
     /// Stores the records, and what must come after them.
-    async fn store_all(&self, age: Duration, kv: &Kv, admin: &Admin) -> Result<Stored, Failure> {
-        let (stored, _) = self.records_in(&self.split(admin).await, Handling::Store(kv)).await?;
+    async fn store_all(
+        &self,
+        age: Duration,
+        expiry: Option<&Expiry>,
+        kv: &Kv,
+        admin: &Admin,
+    ) -> Result<Stored, Failure> {
+        let (stored, _) = self.records_in(&self.split(admin).await, Handling::Store(kv, expiry)).await?;
         for keyspace in self.selection.etcd_keyspaces() {
             let created = admin.arrange(Arrangement::CreateKeyspace(keyspace.clone()), None).await;
             // Otherwise the first request of an etcd client creates it.
@@ -279,6 +297,9 @@ impl<'a> Restore<'a> {
             }
         }
         self.define(definitions::is_limit, admin).await?;
+        if let Some(expiry) = expiry {
+            expiry.wait_for_locks(self.context).await;
+        }
         // Last and without a pause, since a keyspace with a revision is not restored again.
         for keyspace in self.selection.etcd_keyspaces() {
             if !etcd::finish(kv, &keyspace, self.selection.newest_revision(&keyspace), age).await? {
@@ -317,7 +338,7 @@ impl<'a> Restore<'a> {
         parts: &[KeyRange],
         handling: Handling<'_>,
     ) -> Result<(Stored, Progress<'a>), Failure> {
-        let action = if matches!(handling, Handling::Store(_)) { "restored" } else { "read" };
+        let action = if matches!(handling, Handling::Store(..)) { "restored" } else { "read" };
         let bytes = self.chain.files(&self.selection.range).full_bytes();
         let progress = Mutex::new(Progress::start(&self.context.environment, action, Some(bytes)));
         let windows: Vec<Arc<Window>> = parts.iter().map(|_| Arc::default()).collect();
@@ -354,13 +375,20 @@ impl<'a> Restore<'a> {
             }
         }
         let count = records.len() as u64;
+        if let Handling::Compare(_, _, Some(expiry)) | Handling::Store(_, Some(expiry)) = handling {
+            expiry.apply(&mut records);
+        }
+
         let stored = match handling {
             Handling::Count => Stored::default(),
-            Handling::Compare(kv, deadline) => {
+            Handling::Compare(kv, deadline, _) => {
+                let valid = records.len() as u64;
                 let stored = absent(kv, records, deadline).await?.len() as u64;
-                Stored { stored, skipped: count - stored }
+                Stored { stored, skipped: valid - stored }
             }
-            Handling::Store(kv) => in_parallel(store_absent(kv.clone(), Arc::clone(window), records)).await?,
+            Handling::Store(kv, _) => {
+                in_parallel(store_absent(kv.clone(), Arc::clone(window), records)).await?
+            }
         };
         Ok((stored, count, file_bytes))
     }
@@ -409,7 +437,8 @@ impl<'a> Restore<'a> {
         problems: &[String],
         users: &UsersReport,
     ) -> Result<(), Failure> {
-        let (compared, progress) = match self.compare(args).await {
+        let expiry = args.lets_keys_expire().then(|| Expiry::new(Clock::system().wall_ms(), None));
+        let (compared, progress) = match self.compare(args, expiry.as_ref()).await {
             Ok((compared, progress)) => (Some(compared), progress),
             Err(failure) => {
                 let (_, progress) = self.records(Handling::Count).await?;
@@ -418,30 +447,36 @@ impl<'a> Restore<'a> {
             }
         };
         let missing = compared.map(|compared| compared.stored);
+        let expired = compared.map(|_| expiry.as_ref().map_or(0, Expiry::expired));
         let Backup { folder, manifest, .. } = self.chain.last();
         let (name, time, records) =
             (&folder.name, catalog::time_of(self.chain.written_up_to()), progress.records());
         let object = json!({
             "backup": name, "cluster": manifest.cluster, "time": time, "records": records, "bytes": progress.bytes(),
-            "complete": problems.is_empty(), "missing": missing,
+            "complete": problems.is_empty(), "missing": missing, "expired": expired,
         });
         let lacking =
             missing.map(|missing| format!("; the cluster lacks {missing} of them")).unwrap_or_default();
         let line = format!(
-            "backup {name} of cluster {} has {} as of {time}{lacking}; nothing was changed",
+            "backup {name} of cluster {} has {} as of {time}{lacking}{}; nothing was changed",
             manifest.cluster,
-            counted(records, "record")
+            counted(records, "record"),
+            remark_on_expired(expired.unwrap_or(0))
         );
         self.context.print_result(users.add_to(object), &[&[line][..], problems].concat().join("\n"))?;
         if let Some(compared) = compared {
-            explain_if_nothing(compared, self.context);
+            explain_if_nothing(compared, expired.unwrap_or(0), self.context);
         }
         Ok(())
     }
 
     /// Counts the selected records that the cluster lacks, and warns if it would refuse them. Fails soon without a
     /// cluster, which a dry run does not need.
-    async fn compare(&self, args: &RestoreArgs) -> Result<(Stored, Progress<'a>), Failure> {
+    async fn compare(
+        &self,
+        args: &RestoreArgs,
+        expiry: Option<&Expiry>,
+    ) -> Result<(Stored, Progress<'a>), Failure> {
         let (kv, admin) = (self.context.kv()?, self.context.admin()?);
         let deadline = self.context.global.timeout.unwrap_or(NODE_DEADLINE);
         let range = self.renaming.as_ref().map_or(self.selection.range.clone(), |it| it.copy.range());
@@ -453,7 +488,7 @@ impl<'a> Restore<'a> {
         {
             self.context.note(&format!("warning: the restore would be refused: {refusal}"));
         }
-        self.records(Handling::Compare(&kv, deadline)).await
+        self.records(Handling::Compare(&kv, deadline, expiry)).await
     }
 }
 
@@ -473,9 +508,11 @@ fn conflict(keyspace: &Keyspace, known: &[Definition]) -> Option<String> {
 }
 
 /// Says why there is no record to restore. That is no error, but seldom what the user expects.
-fn explain_if_nothing(Stored { stored, skipped }: Stored, context: &Context) {
+fn explain_if_nothing(Stored { stored, skipped }: Stored, expired: u64, context: &Context) {
     let earlier = "if keys were deleted before that moment, choose an earlier one with --to";
     match (stored, skipped) {
+        (0, _) if expired > 0 => context
+            .note("nothing to restore: the keys that the cluster lacks have expired; to restore them, add --keep-expired"),
         (0, 0) => {
             context.note(&format!("nothing to restore: the backup has none of the selected keys; {earlier}"))
         }
@@ -486,6 +523,10 @@ fn explain_if_nothing(Stored { stored, skipped }: Stored, context: &Context) {
             )),
         _ => {}
     }
+}
+
+fn remark_on_expired(count: u64) -> String {
+    if count == 0 { String::new() } else { format!("; {count} expired and left out") }
 }
 
 fn definitions_of(chain: &Chain) -> Result<Vec<Arrangement>, Failure> {
@@ -531,6 +572,7 @@ async fn wait_for_clock(admin: &Admin, key: Key, at: Timestamp) -> Result<Durati
 fn print_result(
     chain: &Chain,
     Stored { stored, skipped }: Stored,
+    expired: u64,
     took: Duration,
     users: &UsersReport,
     context: &Context,
@@ -538,12 +580,13 @@ fn print_result(
     let (name, seconds) = (&chain.last().folder.name, took.as_secs_f64());
     let (records, time) = (counted(stored, "record"), catalog::time_of(chain.written_up_to()));
     let line = format!(
-        "restored {records} as of {time} from backup {name} in {seconds:.1} s; {skipped} existed and were kept"
+        "restored {records} as of {time} from backup {name} in {seconds:.1} s; {skipped} existed and were kept{}",
+        remark_on_expired(expired)
     );
     let timestamp = text::timestamp(chain.at);
     let object = json!({
         "backup": name, "time": time, "timestamp": timestamp, "restored": stored, "skipped": skipped,
-        "seconds": seconds,
+        "expired": expired, "seconds": seconds,
     });
     context.print_result(users.add_to(object), &line)
 }

@@ -21,6 +21,10 @@ Limits are set after the records.
 
 Let clients in after the end: a repeated restore would bring back keys that they have deleted.
 
+Keys get their remaining time to live, and expired ones are left out. A key with up to 10 minutes may
+be a lock that was renewed after the backup. So the command ends only when the new cluster has run for
+the longest of these times.
+
 Keys of etcd clients are restored into a cluster whose etcd API was not used yet. The API answers
 UNAVAILABLE until the end. Clients then read all keys again, since earlier revisions are compacted.
 
@@ -74,6 +78,9 @@ pub struct RestoreArgs {
     /// Restore the users and roles, but no keys. With --backup, those of that backup
     #[arg(long, conflicts_with_all = ["prefix", "keyspace", "without_keyspace", "without_etcd"])]
     pub(super) only_users: bool,
+    /// Give every key its full time to live again, also a key that has expired since the backup
+    #[arg(long)]
+    pub(super) keep_expired: bool,
     /// Restore a backup that is not complete
     #[arg(long)]
     pub(super) accept_incomplete: bool,
@@ -92,6 +99,11 @@ impl RestoreArgs {
             return Ok(());
         };
         Err(Failure::bad_input(format!("{reason}; nothing was changed")))
+    }
+
+    /// A copy under another name is for looking at the keys of that moment.
+    pub(super) fn lets_keys_expire(&self) -> bool {
+        !self.keep_expired && self.new_name.is_none()
     }
 
     pub(super) fn wanted_keys(&self) -> WantedKeys {
