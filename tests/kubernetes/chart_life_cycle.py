@@ -269,7 +269,8 @@ class LifeCycle(Release):
         log = self.admin.run("kubectl logs deployment/db-backup")
         assert "error" not in log, log
 
-        for _ in range(2):
+        for options in ("[]", '["--again"]'):
+            self.admin.run(f"{UPGRADE} --no-hooks --set-json 'backup.restoreOptions={options}'")
             self.admin.quorate("delete greeting")
             assert "restored" in self.admin.follow("Back up and restore", 2)
             assert self.admin.quorate("get greeting").strip() == "hello"

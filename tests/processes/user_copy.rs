@@ -95,6 +95,8 @@ async fn callers_keep_their_rights_after_a_restore() {
     with_intruders(&site, &["tenant", "former"], site.expect(&restore, 0, "restored 5 users and 4 roles"))
         .await;
     assert_eq!(answers(&site, "us1").await, before);
+    site.expect(&restore.replace("--users", "--only-users"), 3, "add --again").await;
+    let restore = restore.replace("--users", "--users --again");
     site.expect(&restore, 0, "restored 0 users and 0 roles; kept 5").await;
     site.expect(&restore.replace("--users", "--only-users -o json"), 0, r#""kept":5"#).await;
 

@@ -19,6 +19,8 @@ pub const USERS_KEY: Key = Key::from_static(b"\0standby/users");
 pub const SOURCE_SETTING: &str = "standby.source";
 /// Has the last progress. It is set before the keys are deleted.
 pub const PROMOTION_SETTING: &str = "standby.promotion";
+/// Begins the name of each setting that records a finished restore.
+pub const RESTORE_SETTING_PREFIX: &str = "restore.finished.";
 /// Exists in a source while it is closed for the promotion of a standby. Nodes only compare its value.
 pub const CLOSURE_SETTING: &str = "standby.closure";
 
@@ -34,6 +36,7 @@ pub fn is_internal_key(key: &[u8]) -> bool {
 /// Whether a setting describes the standby or the cluster itself. No other cluster may get it.
 pub fn is_internal_setting(name: &str) -> bool {
     [SOURCE_SETTING, PROMOTION_SETTING, CLOSURE_SETTING, RECOVERY_SETTING].contains(&name)
+        || name.starts_with(RESTORE_SETTING_PREFIX)
 }
 
 /// Whether the settings of placement are those of a standby.

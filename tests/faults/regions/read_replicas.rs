@@ -144,7 +144,7 @@ async fn check_client_returns(rig: &mut Rig, node: usize) {
 /// A restore creates read replicas with their rule, and adds none to a rule that exists.
 async fn check_restore(address: &str) {
     let place = tempfile::tempdir().unwrap();
-    let restore = format!("restore {} --without-etcd", place.path().display());
+    let restore = format!("restore {} --without-etcd --again", place.path().display());
     let has_read_replicas = async || run(address, "rule list").await.contains("2:region=eu");
     run(address, &format!("backup create {}", place.path().display())).await;
     run(address, "placement pause").await;

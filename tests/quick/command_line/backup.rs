@@ -104,6 +104,41 @@ async fn an_interrupted_restore_continues_and_keeps_newer_data() {
 }
 
 #[tokio::test]
+async fn a_finished_restore_does_not_bring_back_deleted_keys() {
+    let (source, restored, place) = (with_keyspaces().await, Cluster::new(), Place::new());
+    restored.state().cluster = ClusterId([9; 16]);
+    source.store("voucher", "unused");
+    place.create(&source, &[]).await;
+    let restore = async |more: &[&str]| {
+        assert_code(&place.run(&restored, &[&["restore", "PLACE"], more].concat()).await, 0);
+    };
+    restore(&["--without-keyspace", "users"]).await;
+    assert_code(&run_command(&restored, &["delete", "voucher"]).await, 0);
+
+    source.store("later", "1");
+    place.create(&source, &[]).await;
+    for more in [&["--without-keyspace", "users"][..], &[], &["--prefix", "v"]] {
+        assert!(place.refused_by(&restored, more, 3).await.contains("add --again"));
+    }
+
+    restore(&["--keyspace", "users"]).await;
+    restore(&["--again"]).await;
+    assert_eq!(values(&restored), values(&source));
+}
+
+#[tokio::test]
+async fn a_cluster_takes_its_own_backup_again_only_if_that_is_newer_than_the_restore() {
+    let (cluster, place) = (Cluster::new(), Place::new());
+    for _ in 0..2 {
+        cluster.store("k", "v");
+        place.create(&cluster, &[]).await;
+        assert_code(&place.run(&cluster, &["restore", "PLACE"]).await, 0);
+        assert_code(&run_command(&cluster, &["delete", "k"]).await, 0);
+        place.refused_by(&cluster, &[], 3).await;
+    }
+}
+
+#[tokio::test]
 async fn limits_are_restored_after_the_records() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().to_str().unwrap();
@@ -165,7 +200,7 @@ async fn a_prefix_inside_a_hash_keyspace_is_refused() {
     let path = directory.path().to_str().unwrap();
     let cluster = with_keyspaces().await;
     for (prefix, code) in [("orders/", 0), ("orders/1", 3), ("users/1", 0), ("", 0)] {
-        for command in [&["backup", "create"][..], &["restore"]] {
+        for command in [&["backup", "create"][..], &["restore", "--again"]] {
             let result = run_command(&cluster, &[command, &[path, "--prefix", prefix]].concat()).await;
             assert_code(&result, code);
             assert_eq!(result.err.contains("use --prefix orders/"), code == 3, "{prefix}: {}", result.err);
@@ -215,7 +250,7 @@ async fn revisions_of_etcd_clients_do_not_go_back() {
     let refused = run_command(&restored, &["restore", path]).await;
     assert_code(&refused, 3);
     assert!(refused.err.contains("nothing was changed"), "{}", refused.err);
-    assert_code(&run_command(&restored, &["restore", path, "--without-etcd"]).await, 0);
+    assert_code(&run_command(&restored, &["restore", path, "--without-etcd", "--again"]).await, 0);
 }
 
 #[tokio::test]
@@ -247,7 +282,7 @@ async fn a_part_of_the_keys_of_etcd_clients_is_not_restored() {
     assert_code(&restore(&part, &["--without-etcd"]).await, 0);
     assert!(values(&restored).is_empty());
     // Without any of these keys, no revision is set.
-    for done in [restore(&all, &["--prefix", "b"]).await, restore(&other, &[]).await] {
+    for done in [restore(&all, &["--prefix", "b"]).await, restore(&other, &["--again"]).await] {
         assert_code(&done, 0);
         assert_eq!(values(&restored).into_keys().collect::<Vec<_>>(), [b"b"]);
     }

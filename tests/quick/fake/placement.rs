@@ -15,6 +15,7 @@ use quorate::types::policy::Policy;
 use quorate::types::report::{Load, NodeReport, ShardReport};
 use quorate::types::rule::Rule;
 use quorate::types::shard::{Replica, ShardDescriptor, Size};
+use quorate::types::standby::RESTORE_SETTING_PREFIX;
 use quorate::types::{NodeId, ReplicaId, ShardId, Timestamp};
 use quorate::wire::request::{AdminResponse, OverviewQuery, Response};
 
@@ -26,6 +27,8 @@ pub(crate) struct Placement {
     pub(crate) duties: BTreeMap<u64, Duty>,
     pub(crate) rules: Vec<Rule>,
     pub(crate) settings: BTreeMap<String, String>,
+    /// The settings that record finished restores.
+    restores: BTreeMap<String, String>,
     paused: bool,
     /// Operators, with the change that each makes.
     orders: Vec<(OperatorOverview, Work)>,
@@ -74,6 +77,7 @@ impl State {
             value,
         });
         let limits = self.placement.settings.iter().filter(|(name, _)| is_of_subject(name));
+        let limits = limits.chain(&self.placement.restores);
         let limits =
             limits.map(|(name, value)| Setting { name: name.clone(), value: value.clone(), is_set: true });
         let operators = self.placement.orders.iter();
@@ -138,6 +142,11 @@ impl State {
             }
             Arrangement::DeleteRule { prefix } => {
                 placement.rules.retain(|known| known.prefix != prefix);
+            }
+            Arrangement::SetSetting { name, value: Some(value) }
+                if name.starts_with(RESTORE_SETTING_PREFIX) =>
+            {
+                placement.restores.insert(name, value);
             }
             Arrangement::SetSetting { name, value } => {
                 let text = value.clone().unwrap_or_else(|| "5s".to_owned());

@@ -22,6 +22,7 @@ mod restore_args;
 mod restore_as;
 mod restore_expiry;
 mod restore_parts;
+mod restore_repeats;
 mod restore_selection;
 mod restore_users;
 mod new_history;

@@ -21,15 +21,13 @@ pub(super) async fn before_restore(
     context: &Context,
 ) -> Result<(), Failure> {
     let (kv, admin) = (context.kv()?, context.admin()?);
-    let manifest = &chain.last().manifest;
-    if args.new_name.is_some() || admin.status(None).await?.cluster.to_string() == manifest.cluster {
+    if args.new_name.is_some() || chain.is_of(admin.status(None).await?.cluster) {
         return Ok(());
     }
 
-    let restored = selection.range.intersect(&manifest.range());
-    let mut ranges = if args.without_etcd { outside_etcd(&restored) } else { vec![restored] };
-    for keyspace in &selection.left_out {
-        ranges = ranges.iter().flat_map(|range| range.without(&keyspace.range())).collect();
+    let mut ranges = selection.covered.clone();
+    if args.without_etcd {
+        ranges = ranges.iter().flat_map(outside_etcd).collect();
     }
     ranges.retain(|range| !range.is_empty());
 

@@ -23,6 +23,7 @@ use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_client::{Admin, Kv};
 
 use crate::backup::chain::{Backup, Chain};
+use crate::backup::finished::Coverage;
 use crate::backup::reader::ReadError;
 use crate::backup::restorer::{Stored, absent, store_absent};
 use crate::backup::state::Batch;
@@ -42,9 +43,9 @@ use crate::commands::copies::new_history;
 pub use crate::commands::copies::restore_args::RestoreArgs;
 use crate::commands::copies::restore_as::Renaming;
 use crate::commands::copies::restore_expiry::Expiry;
-use crate::commands::copies::restore_parts;
 use crate::commands::copies::restore_selection::Selection;
 use crate::commands::copies::restore_users::{BackupUsers, UsersReport, warn_of_open_keys};
+use crate::commands::copies::{restore_parts, restore_repeats};
 
 /// Batches of about 1 MiB that each part stores at the same time. They are neighbors, because engines store ascending keys faster.
 const BATCHES_AT_ONCE: usize = 8;
@@ -65,7 +66,7 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
         let report = if args.dry_run {
             users.list(context)?
         } else {
-            users.restore(&context.admin()?, context).await?
+            only_users(users, &args, &chain, context).await?
         };
         return report.print_alone(context);
     }
@@ -94,6 +95,26 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
         context.pin_cluster(context.timeout()).await?;
     }
     restore.run(&args, users.as_ref()).await
+}
+
+async fn only_users(
+    users: &BackupUsers,
+    args: &RestoreArgs,
+    chain: &Chain,
+    context: &Context,
+) -> Result<UsersReport, Failure> {
+    let admin = context.admin()?;
+    let coverage = args.coverage(&[], chain);
+    users.plan(&admin).await?;
+    if !args.again {
+        restore_repeats::check(&coverage, chain, &admin).await?;
+    }
+
+    let report = users.restore(&admin, context).await?;
+    if report.is_complete() {
+        restore_repeats::record(coverage, chain, &admin, context).await?;
+    }
+    Ok(report)
 }
 
 /// Restores a whole backup, whose files were checked, into an empty cluster. Keys get their full time to live.
@@ -190,6 +211,9 @@ impl<'a> Restore<'a> {
         self.prepare(&kv, &admin).await?;
         let stored = until_interrupted(self.store_all(age, expiry.as_ref(), &kv, &admin)).await;
         let stored = stored.map_err(|failure| failure.unfinished("restore", &next_step))?;
+        let coverage =
+            Coverage { has_users: report.is_complete(), ..args.coverage(&self.selection.covered, chain) };
+        restore_repeats::record(coverage, chain, &admin, context).await?;
 
         let expired = expiry.as_ref().map_or(0, Expiry::expired);
         print_result(chain, stored, expired, started.elapsed(), &report, context)?;
@@ -199,10 +223,14 @@ impl<'a> Restore<'a> {
 
     /// Checks that the cluster can take the keys. Changes nothing.
     async fn check_cluster(&self, args: &RestoreArgs, kv: &Kv, admin: &Admin) -> Result<(), Failure> {
-        if let Some(renaming) = &self.renaming {
-            return renaming.check(args.resume, kv, admin).await;
+        match &self.renaming {
+            Some(renaming) => renaming.check(args.resume, kv, admin).await?,
+            None => self.check_keyspaces(args, admin).await?,
         }
-        self.check_keyspaces(args, admin).await?;
+        if !args.again {
+            restore_repeats::check(&args.coverage(&self.selection.covered, self.chain), self.chain, admin)
+                .await?;
+        }
         for keyspace in self.selection.etcd_keyspaces() {
             if etcd::has_revisions(kv, &keyspace).await? {
                 return Err(etcd_is_in_use(&keyspace, "nothing was changed"));

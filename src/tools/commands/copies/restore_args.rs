@@ -8,6 +8,7 @@ use quorate_base::types::keyspace::{Definition, Keyspace, KeyspaceName};
 
 use crate::backup::chain::Chain;
 use crate::backup::choice::WantedKeys;
+use crate::backup::finished::Coverage;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::text;
@@ -17,9 +18,9 @@ use crate::commands::copies::backup_choice::BackupArgs;
 #[command(after_help = "\
 Restores keyspaces, placement rules, settings and records. Keys, keyspaces, rules and settings that
 the cluster has are not changed, so an interrupted restore is continued by the same command.
-Limits are set after the records.
+Limits are set after the records. A finished restore is repeated only with --again.
 
-Let clients in after the end: a repeated restore would bring back keys that they have deleted.
+Let clients in after the end, since they would not find the keys that are still missing.
 
 Keys get their remaining time to live, and expired ones are left out. A key with up to 10 minutes may
 be a lock that was renewed after the backup. So the command ends only when the new cluster has run for
@@ -78,6 +79,9 @@ pub struct RestoreArgs {
     /// Restore the users and roles, but no keys. With --backup, those of that backup
     #[arg(long, conflicts_with_all = ["prefix", "keyspace", "without_keyspace", "without_etcd"])]
     pub(super) only_users: bool,
+    /// Repeat a restore that has finished. Brings back the keys and users that were deleted since
+    #[arg(long)]
+    pub(super) again: bool,
     /// Give every key its full time to live again, also a key that has expired since the backup
     #[arg(long)]
     pub(super) keep_expired: bool,
@@ -111,6 +115,16 @@ impl RestoreArgs {
             (Some(name), _) => WantedKeys::Keyspace(name.clone()),
             (None, Some(prefix)) => WantedKeys::Range(KeyRange::of_prefix(prefix.as_bytes())),
             (None, None) => WantedKeys::All,
+        }
+    }
+
+    /// What a restore of these keys brings into the cluster.
+    pub(super) fn coverage(&self, keys: &[KeyRange], chain: &Chain) -> Coverage {
+        Coverage {
+            source: chain.last().manifest.cluster.clone(),
+            new_name: self.new_name.as_ref().map(KeyspaceName::to_string),
+            keys: keys.to_vec(),
+            has_users: self.users || self.only_users,
         }
     }
 

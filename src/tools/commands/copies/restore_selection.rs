@@ -20,8 +20,10 @@ use crate::commands::common::failure::Failure;
 /// The keys to restore.
 pub(super) struct Selection {
     pub(super) range: KeyRange,
+    /// The parts of the range that the backup has, and that are not left out.
+    pub(super) covered: Vec<KeyRange>,
     /// The keyspaces of `--without-keyspace`.
-    pub(super) left_out: Vec<Keyspace>,
+    left_out: Vec<Keyspace>,
     /// The time of the restored state.
     at: Timestamp,
     /// The keyspaces of etcd clients by name, with their newest revisions in the files that were read.
@@ -43,9 +45,11 @@ impl Selection {
         // The backup itself can have a part of the keys only.
         let restored = range.intersect(&manifest.range());
         let mut etcd = BTreeMap::new();
+        let mut gaps: Vec<KeyRange> = left_out.iter().map(Keyspace::range).collect();
         for keyspace in names.into_iter().filter_map(|name| name.parse().ok()).map(Keyspace::for_etcd) {
             let keys = keyspace.range();
             if without_etcd || left_out.contains(&keyspace) || !restored.overlaps(&keys) {
+                gaps.push(keys);
                 continue;
             }
             if !restored.covers(&keys) {
@@ -53,7 +57,12 @@ impl Selection {
             }
             etcd.insert(keyspace.name.to_string(), AtomicI64::default());
         }
-        Ok(Selection { range, left_out, at: chain.at, etcd })
+
+        let mut covered = vec![restored];
+        for gap in &gaps {
+            covered = covered.iter().flat_map(|part| part.without(gap)).collect();
+        }
+        Ok(Selection { range, covered, left_out, at: chain.at, etcd })
     }
 
     /// The keyspaces of etcd clients.

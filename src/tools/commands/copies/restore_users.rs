@@ -106,6 +106,11 @@ impl UsersReport {
         self.check_none_skipped()
     }
 
+    /// Whether users were restored, and none was skipped.
+    pub(super) fn is_complete(&self) -> bool {
+        self.object.is_some() && self.skipped.is_empty()
+    }
+
     pub(super) fn check_none_skipped(&self) -> Result<(), Failure> {
         if self.skipped.is_empty() {
             return Ok(());
