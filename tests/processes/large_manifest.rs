@@ -48,6 +48,7 @@ fn manifest(at: Timestamp) -> Manifest {
         etcd_keyspaces: Vec::new(),
         definitions_complete: true,
         users: None,
+        lacks_users: false,
     }
 }
 

@@ -118,10 +118,15 @@ async fn certificates_of_users_that_are_not_restored_are_refused() {
 
     site.start("us1", "--tls-dir ./us/n1").await;
     site.expect("quorate restore shop --users --tls-dir us/n1", 3, "has no users").await;
+    for place in ["backups", "shop"] {
+        site.expect(&format!("quorate restore {place} --tls-dir us/n1"), 3, "or add --accept-open").await;
+    }
+    site.expect("quorate get shop/a --tls-dir certs/stranger", 4, "").await;
     site.run("export QUORATE_TLS_DIR=us/n1; quorate role set tenant --all-keys --read; quorate user create reader --token").await;
-    site.expect("quorate restore backups --prefix shop/ --tls-dir us/n1", 0, "add --users").await;
+    site.expect("quorate restore shop --accept-open --tls-dir us/n1", 0, "restored 1 record").await;
 
-    let restore = site.expect("quorate restore backups --users --tls-dir us/n1", 1, "user tenant is skipped");
+    let restore =
+        site.expect("quorate restore backups --users --again --tls-dir us/n1", 1, "user tenant is skipped");
     with_intruders(&site, &["tenant", "reader", "former"], restore).await;
     site.expect("quorate get secret --tls-dir certs/stranger", 0, "3").await;
 }
@@ -150,11 +155,17 @@ async fn callers_keep_their_rights_after_a_promotion() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_standby_without_users_warns_of_open_keys() {
+async fn a_standby_without_users_copies_only_while_it_refuses_strangers() {
     let mut site = source().await;
     site.start("us1", "--tls-dir ./us/n1").await;
-    site.run("quorate user create local --token --tls-dir us/n1").await;
+    let run = documented("docs/standby.md").replace("--users", "");
+    site.expect(&run, 3, "or add --accept-open").await;
 
+    site.run("quorate user delete certified --tls-dir us/n1").await;
     let _run = site.spawn(&documented("docs/standby.md").replace("--users", "2> run.log"));
-    site.until("grep 'add --users' run.log").await;
+    let first_copy = site.until("quorate standby status --tls-dir us/n1 | grep behind");
+    with_intruders(&site, &["tenant", "stranger"], first_copy).await;
+
+    site.run("quorate user create certified --tls-dir us/n1").await;
+    site.until("grep 'the copying has stopped' run.log").await;
 }

@@ -262,6 +262,7 @@ mod tests {
             etcd_keyspaces: Vec::new(),
             definitions_complete: true,
             users: None,
+            lacks_users: false,
         };
         let folder = Folder {
             cluster: String::new(),

@@ -188,6 +188,7 @@ mod tests {
             cluster,
             definitions_complete: recovery.is_some(),
             users: None,
+            lacks_users: false,
             recovery,
             timestamp: at,
             time: String::new(),

@@ -64,6 +64,7 @@ fn clear_part(manifest: &Manifest) -> Manifest {
         etcd_keyspaces: _,
         definitions_complete,
         users,
+        lacks_users,
     } = manifest.clone();
     let files = files.into_iter().map(|FileEntry { name, from, to, records, bytes, sha256, .. }| FileEntry {
         name,
@@ -103,6 +104,7 @@ fn clear_part(manifest: &Manifest) -> Manifest {
         etcd_keyspaces: Vec::new(),
         definitions_complete,
         users: users.map(|_| String::new()),
+        lacks_users,
     }
 }
 

@@ -83,6 +83,9 @@ pub struct Manifest {
     /// The users and roles, see [`crate::backup::users`]. Empty in the clear part of an encrypted backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub users: Option<String>,
+    /// Whether the cluster has had users, or may have, although `users` is `None`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_users: bool,
 }
 
 /// A data file.
@@ -364,6 +367,7 @@ mod tests {
             etcd_keyspaces: Vec::new(),
             definitions_complete: true,
             users: None,
+            lacks_users: false,
         }
     }
 

@@ -20,6 +20,16 @@ pub fn decode(manifest: &Manifest) -> Result<Option<AccessTable>, String> {
     table.map_err(|reason| format!("the users and roles of the backup are damaged: {reason}"))
 }
 
+/// Whether the cluster of a backup may have kept any caller from its keys.
+pub fn was_restricted(manifest: &Manifest) -> bool {
+    manifest.lacks_users || decode(manifest).map_or(true, |table| table.as_ref().is_some_and(is_restrictive))
+}
+
+/// Whether a table keeps any certificate of the CA from the keys.
+pub fn is_restrictive(table: &AccessTable) -> bool {
+    !table.accepts_certified || !table.users.is_empty() || !table.refused_certificates.is_empty()
+}
+
 /// Names the users whose passwords the backup lacks, if there are any. Before 0.11.0, only the level admin could read them.
 pub fn missing_passwords(table: &AccessTable) -> Option<String> {
     let hidden = table.users.iter().filter(|user| user.password == Some(StoredPassword::HIDDEN));

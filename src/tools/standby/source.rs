@@ -64,7 +64,7 @@ impl Source {
     }
 
     /// A second client, for work beside the rounds.
-    pub(super) fn sibling(&self) -> Source {
+    pub(crate) fn sibling(&self) -> Source {
         Source::new(Arc::clone(&self.sender))
     }
 

@@ -203,7 +203,7 @@ pub(super) async fn create(store: &Store, order: &Order, context: &Context) -> R
         let copied = copy(order, store, &plan, nodes, survey, context).await?;
         notify_of_full_copies(&copied, context);
         let mut manifest = finish(store, plan, copied, &admin).await?;
-        if order.range == KeyRange::ALL && context.global.tls_dir.is_some() {
+        if context.global.tls_dir.is_some() {
             users_warning = add_users(&mut manifest, &admin).await.err();
         }
         if order.must_be_complete && !manifest.is_complete() {
@@ -232,14 +232,24 @@ pub(super) async fn create(store: &Store, order: &Order, context: &Context) -> R
     Ok(Created { name, manifest, took: started.elapsed(), users_warning })
 }
 
-/// The error is a warning, since the keys can be restored without the users.
+/// A backup of some keys only records whether there are users. The error is a warning, since the keys can be restored without the users.
 async fn add_users(manifest: &mut Manifest, admin: &Admin) -> Result<(), String> {
+    manifest.lacks_users = true;
+    if manifest.range() != KeyRange::ALL {
+        // The caller needs no right to copy them.
+        if let Ok(access) = admin.access(None).await {
+            manifest.lacks_users = users::is_restrictive(&access.table);
+        }
+        return Ok(());
+    }
+
     let warning = |error| format!("warning: the backup lacks the users and roles: {error}");
     let table = admin.copy_access(None).await.map_err(warning)?.table;
     // A restore with `--users` must not succeed and leave all keys open.
     if table != AccessTable::default() {
         manifest.users = Some(users::encode(table).map_err(warning)?);
     }
+    manifest.lacks_users = false;
     Ok(())
 }
 
@@ -541,6 +551,7 @@ fn manifest(plan: Plan, copied: Copied, key: Option<String>) -> Manifest {
         definitions_complete: defined.is_some(),
         definitions: defined.map(|defined| defined.calls).unwrap_or_default(),
         users: None,
+        lacks_users: false,
     }
 }
 

@@ -18,6 +18,7 @@ pub mod backup_list;
 pub mod backup_prune;
 pub mod backup_choice;
 pub mod backup_verify;
+mod open_target;
 mod restore_args;
 mod restore_as;
 mod restore_expiry;

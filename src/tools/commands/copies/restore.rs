@@ -44,7 +44,7 @@ pub use crate::commands::copies::restore_args::RestoreArgs;
 use crate::commands::copies::restore_as::Renaming;
 use crate::commands::copies::restore_expiry::Expiry;
 use crate::commands::copies::restore_selection::Selection;
-use crate::commands::copies::restore_users::{BackupUsers, UsersReport, warn_of_open_keys};
+use crate::commands::copies::restore_users::{BackupUsers, UsersReport, check_closed};
 use crate::commands::copies::{restore_parts, restore_repeats};
 
 /// Batches of about 1 MiB that each part stores at the same time. They are neighbors, because engines store ascending keys faster.
@@ -82,11 +82,6 @@ pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
     let restore = Restore::of_args(&args, &store, &chain, context)?;
     check_hash_keyspaces(&restore.selection.range, &definitions::keyspaces(&restore.definitions))?;
     if args.dry_run {
-        if users.is_none()
-            && let Ok(admin) = context.admin()
-        {
-            warn_of_open_keys(&chain, &admin, context).await;
-        }
         let report = users.map(|users| users.list(context)).transpose()?.unwrap_or_default();
         return restore.print_plan(&args, &problems, &report).await;
     }
@@ -185,9 +180,8 @@ impl<'a> Restore<'a> {
         let admin = context.admin()?;
         let started = Instant::now();
 
-        match users {
-            Some(users) => drop(users.plan(&admin).await?),
-            None => warn_of_open_keys(chain, &admin, context).await,
+        if let Some(users) = users {
+            users.plan(&admin).await?;
         }
         self.check_cluster(args, &kv, &admin).await?;
         self.check_files().await?;
@@ -223,6 +217,9 @@ impl<'a> Restore<'a> {
 
     /// Checks that the cluster can take the keys. Changes nothing.
     async fn check_cluster(&self, args: &RestoreArgs, kv: &Kv, admin: &Admin) -> Result<(), Failure> {
+        if !args.users && !args.accept_open {
+            check_closed(self.chain, admin, self.context).await?;
+        }
         match &self.renaming {
             Some(renaming) => renaming.check(args.resume, kv, admin).await?,
             None => self.check_keyspaces(args, admin).await?,

@@ -79,6 +79,9 @@ pub struct RestoreArgs {
     /// Restore the users and roles, but no keys. With --backup, those of that backup
     #[arg(long, conflicts_with_all = ["prefix", "keyspace", "without_keyspace", "without_etcd"])]
     pub(super) only_users: bool,
+    /// Restore the keys of a cluster with users into one in which every client can use them
+    #[arg(long, conflicts_with_all = ["users", "only_users"])]
+    pub(super) accept_open: bool,
     /// Repeat a restore that has finished. Brings back the keys and users that were deleted since
     #[arg(long)]
     pub(super) again: bool,
@@ -152,7 +155,8 @@ impl RestoreArgs {
     ) -> String {
         let (unencrypted, backup) = self.backup.repeated(chain);
         let incomplete = if self.accept_incomplete { " --accept-incomplete" } else { "" };
-        let words = format!("restore {}{switch}{unencrypted}{incomplete}", shell_word(&self.place));
+        let open = if self.accept_open { " --accept-open" } else { "" };
+        let words = format!("restore {}{switch}{unencrypted}{incomplete}{open}", shell_word(&self.place));
         let flags = [vec![("keyspace", keyspace.to_string()), ("as", new_name.to_owned())], backup].concat();
         context.command(&words, &flags)
     }

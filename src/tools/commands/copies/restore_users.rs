@@ -8,10 +8,10 @@ use quorate_client::Admin;
 
 use crate::backup::chain::{Backup, Chain};
 use crate::backup::users;
-use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::counted;
+use crate::commands::copies::open_target;
 use crate::user_copy::driver;
 use crate::user_copy::outcome::{Mode, Outcome};
 
@@ -122,21 +122,18 @@ impl UsersReport {
     }
 }
 
-/// For a restore without users. Warns if it makes restricted keys open.
-pub(super) async fn warn_of_open_keys(chain: &Chain, admin: &Admin, context: &Context) {
-    if chain.backups.iter().any(|backup| backup.manifest.users.is_some()) {
-        warn_if_open("the backup", admin, context).await;
+/// For a restore without users. Fails if it would make restricted keys open. Changes nothing.
+pub(super) async fn check_closed(chain: &Chain, admin: &Admin, context: &Context) -> Result<(), Failure> {
+    let was_restricted = chain.backups.iter().any(|backup| users::was_restricted(&backup.manifest));
+    // A cluster's own keys become no more open than they are.
+    if !was_restricted || chain.is_of(admin.status(None).await?.cluster) {
+        return Ok(());
     }
-}
 
-/// Warns if the cluster of `admin` accepts certificates without a user. `source` names an origin of keys that has users.
-pub(super) async fn warn_if_open(source: &str, admin: &Admin, context: &Context) {
-    if admin.access(Some(NODE_DEADLINE)).await.is_ok_and(|access| access.table.accepts_certified) {
-        context.environment.notify(format!(
-            "warning: {source} has users or roles, but in this cluster all certificates of its CA without a user can use all keys; \
-             to copy the users, add --users; to refuse these certificates, run `quorate user delete certified`"
-        ));
+    if open_target::is_open(admin, context).await? {
+        return Err(open_target::refusal("nothing was changed", context));
     }
+    Ok(driver::wait_until_in_force(admin).await?)
 }
 
 fn summary(outcome: &Outcome) -> String {

@@ -53,6 +53,9 @@ pub struct RunArgs {
     /// standby
     #[arg(long)]
     users: bool,
+    /// Copy a cluster with users into a standby in which every client can use all keys
+    #[arg(long, conflicts_with = "users")]
+    accept_open: bool,
     /// After each round, write the time up to which the standby is complete to this file, for Prometheus
     #[arg(long, value_name = "FILE")]
     metrics_file: Option<PathBuf>,
@@ -101,9 +104,12 @@ async fn copy(
     if let Some(users) = users.as_ref().filter(|_| is_first_copy) {
         users.check().await.map_err(|error| Failure::from(error).with_context("--users"))?;
     }
-    if users.is_none() && context.global.tls_dir.is_some() {
-        standby_users::warn_of_open_keys(&source.0, &target, context).await;
+    let must_be_closed = !args.users && !args.accept_open && args.source.source_tls_dir.is_some();
+    if must_be_closed {
+        standby_users::check_closed(&source.0, &target.admin, is_first_copy, context).await?;
     }
+    let watched_source = source.0.sibling();
+    let watched_target = target.admin.clone();
 
     context.environment.notify(format!("copying cluster {} into cluster {standby}", source.1));
     let mut run = Run::start(source, target).await?;
@@ -112,7 +118,11 @@ async fn copy(
     }
 
     let Some(users) = users else {
-        return repeat_rounds(run, args, context).await;
+        return tokio::select! {
+            biased;
+            ended = repeat_rounds(run, args, context) => ended,
+            refusal = standby_users::until_exposed(&watched_source, &watched_target, context), if must_be_closed => Err(refusal),
+        };
     };
     if is_first_copy {
         let copied = standby_users::copy_first(&users).await;

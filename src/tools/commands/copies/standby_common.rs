@@ -30,7 +30,7 @@ pub(super) struct SourceArgs {
     source: Vec<Endpoints>,
     /// Like --tls-dir, for the source
     #[arg(long, value_name = "DIR")]
-    source_tls_dir: Option<PathBuf>,
+    pub(super) source_tls_dir: Option<PathBuf>,
     /// Like --tls-name, for the source
     #[arg(long, value_name = "NAME", requires = "source_tls_dir")]
     source_tls_name: Option<TlsName>,

@@ -2,18 +2,19 @@
 
 use std::convert::Infallible;
 
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use quorate_api::error::Result;
-use quorate_base::types::access::AccessTable;
+use quorate_client::Admin;
 
 use crate::backup::catalog::time_of;
-use crate::commands::admin::cluster::NODE_DEADLINE;
+use crate::backup::users::is_restrictive;
 use crate::commands::common::context::Context;
-use crate::commands::copies::restore_users::warn_if_open;
+use crate::commands::common::failure::Failure;
+use crate::commands::copies::open_target;
 use crate::standby::source::Source;
-use crate::standby::target::Target;
 use crate::standby::users::{COMPARISON_INTERVAL, UserCopier, UsersRecord};
+use crate::user_copy::driver;
 
 /// Copies the users before the first key, which must never be open to all certificates.
 pub(super) async fn copy_first(copier: &UserCopier) -> Result<()> {
@@ -21,13 +22,37 @@ pub(super) async fn copy_first(copier: &UserCopier) -> Result<()> {
     copier.wait_until_in_force().await
 }
 
-/// For a run without users. Warns if it makes restricted keys open.
-pub(super) async fn warn_of_open_keys(source: &Source, target: &Target, context: &Context) {
-    if let Ok(Ok(table)) = timeout(NODE_DEADLINE, source.users()).await
-        && table != AccessTable::default()
-    {
-        warn_if_open("the source", &target.admin, context).await;
+/// For a run without users. Fails if it would make restricted keys open. Changes nothing.
+pub(super) async fn check_closed(
+    source: &Source,
+    target: &Admin,
+    is_first_copy: bool,
+    context: &Context,
+) -> std::result::Result<(), Failure> {
+    let unchecked = |error| Failure::from(error).with_context("compare the users of both clusters");
+    if is_exposed(source, target, context).await.map_err(unchecked)? {
+        return Err(open_target::refusal("nothing was changed", context));
     }
+    if is_first_copy && !open_target::is_open(target, context).await.map_err(unchecked)? {
+        driver::wait_until_in_force(target).await?;
+    }
+    Ok(())
+}
+
+/// Returns when the source has got users, or the standby was opened. Errors do not count, since the copy of the keys must not
+/// depend on placement. Cancel-safe.
+pub(super) async fn until_exposed(source: &Source, target: &Admin, context: &Context) -> Failure {
+    loop {
+        sleep(COMPARISON_INTERVAL).await;
+        if is_exposed(source, target, context).await.unwrap_or(false) {
+            return open_target::refusal("the copying has stopped", context)
+                .with_context("the users have changed");
+        }
+    }
+}
+
+async fn is_exposed(source: &Source, target: &Admin, context: &Context) -> Result<bool> {
+    Ok(open_target::is_open(target, context).await? && is_restrictive(&source.users().await?))
 }
 
 /// Compares the users regularly. Reports each problem once.
