@@ -143,7 +143,7 @@ pub(crate) fn serve_api(
 ) {
     let grpc = grpc.clone();
     let identity = identity.clone();
-    let allowed_hosts = options.allowed_hosts.0.clone();
+    let allowed_hosts = options.host_names();
     let grace = options.drain_timeout;
     listeners.spawn("api", move |token| async move {
         Ok(grpc.serve_api(listener, identity, allowed_hosts, Stop { token, grace }).await?)

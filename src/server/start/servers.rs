@@ -54,7 +54,7 @@ impl Servers {
             HostCell::logging_slow_requests(options.log_slow_requests).with_budgets(process.sizes.budgets);
         let mut listeners = TaskSet::new();
         export_traces(options, &mut listeners)?;
-        serve_http((http, tls.clone()), options.allowed_hosts.0.clone(), api_port, &node, &mut listeners);
+        serve_http((http, tls.clone()), options.host_names(), api_port, &node, &mut listeners);
 
         let grpc = GrpcServer::new(Arc::new(node.clone()), new_request_id)
             .with_tls(tls.clone())

@@ -58,7 +58,8 @@ struct Api {
 }
 
 impl GrpcServer {
-    /// Serves the HTTP API, with HTTP/1.1 and HTTP/2. Returns after `stop`. `allowed_hosts` is the option of that name.
+    /// Serves the HTTP API, with HTTP/1.1 and HTTP/2. Returns after `stop`. `allowed_hosts` are the names that
+    /// requests may use without TLS.
     pub async fn serve_api(
         &self,
         listener: TcpListener,
@@ -66,7 +67,6 @@ impl GrpcServer {
         allowed_hosts: Vec<String>,
         stop: Stop,
     ) -> Result<()> {
-        let address = listener.local_addr().map_err(failed)?;
         let api = Api {
             kv: KvService::new(
                 Arc::new(self.endpoint(Guard::Clients)),
@@ -75,7 +75,7 @@ impl GrpcServer {
             ),
             node: self.service.clone(),
             budget: self.clients_budget.clone(),
-            hosts: AllowedHosts::of_port(address.ip(), self.tls.is_some(), allowed_hosts),
+            hosts: AllowedHosts::of_port(self.tls.is_some(), allowed_hosts),
             identity,
         };
         let routes = browse::routes().fallback(respond).with_state(Arc::new(api));

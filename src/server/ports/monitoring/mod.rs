@@ -68,8 +68,8 @@ impl<F: Fn() -> Vec<Check> + Send + Sync + 'static> Checks for F {
     }
 }
 
-/// Serves requests until `stop` completes, with TLS if `tls` is set. Also compacts the metrics. `allowed_hosts` is
-/// the option of that name.
+/// Serves requests until `stop` completes, with TLS if `tls` is set. Also compacts the metrics. `allowed_hosts` are
+/// the names that requests to the console may use without TLS.
 pub async fn serve(
     listener: TcpListener,
     tls: Option<NodeTls>,
@@ -80,7 +80,7 @@ pub async fn serve(
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> std::io::Result<()> {
     let address = listener.local_addr()?;
-    let hosts = AllowedHosts::of_port(address.ip(), tls.is_some(), allowed_hosts);
+    let hosts = AllowedHosts::of_port(tls.is_some(), allowed_hosts);
     let console = console::router(node.clone(), address.port(), api_port)
         .layer(from_fn_with_state(hosts, rebinding::check_site));
     let node: Arc<dyn Service> = Arc::new(node);

@@ -3,6 +3,9 @@
 //! A website can point its name at the address of a node (DNS rebinding). The browser then lets its scripts read
 //! the answers, because they seem to come from the website itself. Such a request has the website's name in
 //! `Host`. HTTP/2 has the name in `:authority` instead, but browsers use HTTP/2 only with TLS.
+//!
+//! The other ports need no such check. gRPC needs HTTP/2, and the JSON API of etcd refuses the header `Origin`, which browsers
+//! add to every POST.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -14,8 +17,8 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
 /// Why a request with another host name is refused, and what to do.
-pub(crate) const WRONG_HOST: &str = "without TLS, the header Host must be localhost, an IP address or a name in \
-    --allowed-hosts; add the name that the client or the proxy sends to that option of the node";
+pub(crate) const WRONG_HOST: &str = "without TLS, the header Host must be localhost, an IP address, a name that the \
+    node advertises, or a name in --allowed-hosts; add the name that the client or the proxy sends to that option of the node";
 
 /// The names that requests to a port may have in `Host`.
 #[derive(Clone)]
@@ -26,13 +29,9 @@ pub(crate) enum AllowedHosts {
 }
 
 impl AllowedHosts {
-    /// With TLS, the browser refuses the certificate of the node for the website's name. On addresses other than loopback,
-    /// only the administrator knows the names that clients use.
-    pub(crate) fn of_port(address: IpAddr, has_tls: bool, listed: Vec<String>) -> AllowedHosts {
-        if has_tls || (listed.is_empty() && !address.is_loopback()) {
-            return AllowedHosts::Any;
-        }
-        AllowedHosts::Listed(listed.into())
+    /// With TLS, the browser refuses the certificate of the node for the website's name.
+    pub(crate) fn of_port(has_tls: bool, listed: Vec<String>) -> AllowedHosts {
+        if has_tls { AllowedHosts::Any } else { AllowedHosts::Listed(listed.into()) }
     }
 
     /// Whether a request with this URI and these headers may be answered.
@@ -53,8 +52,8 @@ impl AllowedHosts {
         // Browsers always send `Host`.
         let is_own_host =
             !headers.contains_key(HOST) || text("host").is_some_and(|host| is_own(host, listed));
-        // A proxy can turn `Host` into `:authority`. Without a list, clients of HTTP/2 may use any name.
-        let is_own_authority = listed.is_empty() || uri.host().is_none_or(|host| is_own(host, listed));
+        // A proxy can turn `Host` into `:authority`.
+        let is_own_authority = uri.host().is_none_or(|host| is_own(host, listed));
         is_own_host && is_own_authority
     }
 }
@@ -68,16 +67,16 @@ pub(super) async fn check_site(State(hosts): State<AllowedHosts>, request: Reque
     }
 }
 
-/// Whether `host` is `localhost`, an IP address or a listed name, with or without a port.
+/// Whether `host` is `localhost`, an IP address or a listed name, with or without a port and a final dot.
 fn is_own(host: &str, listed: &[String]) -> bool {
     let name = match host.strip_prefix('[') {
         Some(rest) => rest.split(']').next(),
         None => host.split(':').next(),
     };
-    let name = name.unwrap_or_default();
+    let name = name.unwrap_or_default().trim_end_matches('.');
     name.eq_ignore_ascii_case("localhost")
         || name.parse::<IpAddr>().is_ok()
-        || listed.iter().any(|allowed| name.eq_ignore_ascii_case(allowed))
+        || listed.iter().any(|allowed| name.eq_ignore_ascii_case(allowed.trim_end_matches('.')))
 }
 
 #[cfg(test)]
@@ -94,7 +93,7 @@ mod tests {
     fn only_a_website_with_a_name_of_its_own_is_refused() {
         let hosts = AllowedHosts::Listed(vec!["kv.example".to_owned()].into());
         for host in
-            ["localhost:7402", "LOCALHOST", "127.0.0.1:7402", "[::1]:7402", "10.0.0.1", "KV.example:80"]
+            ["localhost:7402", "LOCALHOST", "127.0.0.1:7402", "[::1]:7402", "10.0.0.1", "KV.example.:80"]
         {
             assert!(hosts.allow(&Uri::default(), &headers(&[("host", host)])), "{host}");
         }
@@ -112,21 +111,20 @@ mod tests {
             (&hosts, "http://kv.example:7404/", true),
             (&hosts, "http://[::1]:7404/", true),
             (&hosts, "http://page.example:7404/", false),
-            (&unlisted, "http://page.example:7404/", true),
+            (&unlisted, "http://page.example:7404/", false),
         ] {
             assert_eq!(hosts.allow(&Uri::from_static(uri), &HeaderMap::new()), expected, "{uri}");
         }
     }
 
     #[test]
-    fn names_are_checked_without_tls_on_loopback_or_if_some_are_listed() {
-        let is_checked = |address: &str, has_tls: bool, listed: Vec<String>| {
-            let hosts = AllowedHosts::of_port(address.parse().unwrap(), has_tls, listed);
+    fn names_are_checked_without_tls_also_if_none_are_listed() {
+        let is_checked = |has_tls: bool, listed: Vec<String>| {
+            let hosts = AllowedHosts::of_port(has_tls, listed);
             !hosts.allow(&Uri::default(), &headers(&[("host", "page.example")]))
         };
-        assert!(is_checked("127.0.0.1", false, Vec::new()));
-        assert!(is_checked("0.0.0.0", false, vec!["n1".to_owned()]));
-        assert!(!is_checked("0.0.0.0", false, Vec::new()));
-        assert!(!is_checked("127.0.0.1", true, vec!["n1".to_owned()]));
+        assert!(is_checked(false, Vec::new()));
+        assert!(is_checked(false, vec!["n1".to_owned()]));
+        assert!(!is_checked(true, vec!["n1".to_owned()]));
     }
 }

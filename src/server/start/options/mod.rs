@@ -152,9 +152,9 @@ options! {
         /// a minute for an address, and not for a port]
         wait_for_addresses: bool = false, "BOOL";
 
-        /// Host names that requests to the console and to --listen-api may use without TLS, besides localhost and IP
-        /// addresses: kv.example.com,n1. Other names are refused, so that no website can read data through its own
-        /// [default: none on loopback, all on other addresses]
+        /// Host names that requests to the console and to --listen-api may use without TLS, besides localhost, IP
+        /// addresses and the names that the node advertises: kv.example.com,n1. Other names are refused, so that no
+        /// website can read data through its own
         allowed_hosts: HostNames = HostNames::default(), "NAMES";
 
         /// Address that clients use, if it differs from --listen-client, for example behind NAT or in a container.
@@ -307,6 +307,13 @@ impl Options {
     pub fn etcd_url(&self) -> Option<String> {
         let scheme = if self.tls_dir.is_some() { "https" } else { "http" };
         Some(format!("{scheme}://{}", self.etcd_address()?))
+    }
+
+    /// The host names that requests to the console and the HTTP API may use without TLS.
+    pub fn host_names(&self) -> Vec<String> {
+        let advertised = [Some(self.client_address()), Some(self.node_address()), self.etcd_address()];
+        let hosts = advertised.iter().flatten().filter_map(|address| address.rsplit_once(':'));
+        hosts.map(|(host, _port)| host.to_owned()).chain(self.allowed_hosts.0.clone()).collect()
     }
 
     /// The command that starts this node with these options, without the options that select the cluster.
