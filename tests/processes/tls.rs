@@ -1,4 +1,4 @@
-//! A cluster with TLS: what other programs see, and a new CA for all certificates while clients write.
+//! A cluster with TLS: what other programs see, and a new CA for all certificates while clients write and hold a lock.
 
 #![allow(clippy::unwrap_used)]
 
@@ -87,14 +87,36 @@ async fn wait_reloaded(rig: &Rig, times: usize) {
     }
 }
 
+/// Holds a lock until the standard input of the result is closed.
+async fn hold_lock(dir: &Path, rig: &Rig) -> tokio::process::Child {
+    let mut lock = tokio::process::Command::new(env!("CARGO_BIN_EXE_quorate"));
+    lock.args([
+        "lock",
+        "lock/a",
+        "--ttl",
+        "10s",
+        "--tls-dir",
+        "certs/orders",
+        "--endpoints",
+        &rig.endpoints(),
+    ]);
+    lock.args(["--", "sh", "-c", "touch held; cat"]);
+    lock.current_dir(dir).stdin(Stdio::piped()).stderr(Stdio::piped());
+    let holder = lock.kill_on_drop(true).spawn().unwrap();
+    support::until("the lock is held", async || dir.join("held").exists()).await;
+    holder
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_ca_replaces_the_old_one_without_a_failed_write() {
+async fn a_new_ca_replaces_the_old_one_without_a_failed_write_or_a_lost_lock() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut rig = start(dir).await;
     check_connections(dir, &rig);
     let writers = support::write(&rig.nodes, "tls/", 5);
     support::wait_acknowledged(&writers, 50, "at the start").await;
+
+    let holder = hold_lock(dir, &rig).await;
 
     let clients = rig.processes.client_address(0);
     let first = serial(dir, &clients);
@@ -106,6 +128,12 @@ async fn a_new_ca_replaces_the_old_one_without_a_failed_write() {
     wait_reloaded(&rig, 2).await;
     assert_ne!(serial(dir, &clients), first);
     cert(dir, &["ca", "--remove-old"]);
+    let is_closing = |node| rig.processes.log(node).contains("certificate is no longer accepted");
+    support::until("the old connections are closed", async || (0..3).all(is_closing)).await;
+    // The connections end after 3 seconds, and a lock that is not renewed would end after 10.
+    sleep(Duration::from_secs(14)).await;
+    let held = holder.wait_with_output().await.unwrap();
+    assert!(held.status.success(), "{}", text(&held));
     support::wait_acknowledged(&writers, 50, "with a new CA").await;
     support::stop_and_verify(writers, &rig.nodes).await;
 

@@ -28,10 +28,13 @@ use quorate::wire::request::{
 };
 use quorate::wire::tls::accept::accept;
 use quorate::wire::tls::certificate::{Certificate, read_pem};
-use quorate::wire::tls::directory::{ClientTls, Directory, NodeTls};
+use quorate::wire::tls::connect::handshake;
+use quorate::wire::tls::directory::{ClientTls, Directory, NodeTls, OutgoingTls};
 use tempfile::TempDir;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 const DAY_S: i64 = 24 * 3_600;
@@ -311,6 +314,70 @@ async fn each_port_accepts_the_callers_that_it_should_and_tells_others_why() {
         let answer = ask(channel, address).await;
         assert!(answer.contains(expected), "{expected:?} is not in {answer:?}");
     }
+}
+
+/// One connection, which is never opened again.
+struct Connected {
+    calls: h2::client::SendRequest<Bytes>,
+    ended: JoinHandle<std::result::Result<(), h2::Error>>,
+}
+
+impl Connected {
+    async fn open(address: &str, dir: &Path) -> Connected {
+        let socket = TcpStream::connect(address).await.unwrap();
+        let stream = handshake(&OutgoingTls::Client(ClientTls::new(dir)), socket).await.unwrap();
+        let (calls, connection) = h2::client::handshake(stream).await.unwrap();
+        let mut connected = Connected { calls, ended: tokio::spawn(connection) };
+        connected.call(true).await.unwrap();
+        connected
+    }
+
+    /// Returns when the answer begins. A call that is not complete stays open.
+    async fn call(&mut self, is_complete: bool) -> std::result::Result<impl Sized + use<>, h2::Error> {
+        let path = "https://node.quorate/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
+        let request = http::Request::post(path).header("content-type", "application/grpc").body(()).unwrap();
+        let (answer, rest) = self.calls.clone().ready().await?.send_request(request, is_complete)?;
+        Ok((answer.await?, rest))
+    }
+
+    async fn end(self) -> std::result::Result<(), h2::Error> {
+        timeout(Duration::from_secs(60), self.ended).await.expect("the connection stays open").unwrap()
+    }
+}
+
+#[tokio::test]
+async fn a_connection_ends_with_its_certificate_but_between_nodes_only_with_its_ca() {
+    let own = Certificates::new();
+    let clock = Clock::system();
+    let tls = NodeTls::open(&own.directory("n1"), clock.clone()).unwrap();
+    let [clients, nodes] = serve(Some(tls.clone())).await;
+    let mut node = Connected::open(&nodes, &own.directory("n1")).await;
+    let idle = Connected::open(&clients, &own.directory("orders")).await;
+    let mut busy = Connected::open(&clients, &own.directory("orders")).await;
+    tls.check_clients();
+    let _stream = busy.call(false).await.unwrap();
+
+    clock.set_offset_ms(900 * DAY_S * 1_000);
+    tls.check_clients();
+    idle.end().await.expect("it gets GOAWAY");
+    let _ = busy.end().await;
+    node.call(true).await.unwrap();
+
+    clock.set_offset_ms(0);
+    let store = own.store();
+    let current = store.create_authority(&store.trusted().unwrap(), now_s()).unwrap();
+    own.issue(Holder::Node, "n1", now_s());
+    own.issue(Holder::Client, "orders", now_s());
+    tls.reload(Directory::Cluster).unwrap();
+    tls.check_clients();
+    let mut renewed = Connected::open(&clients, &own.directory("orders")).await;
+    node.call(true).await.unwrap();
+
+    store.forget_older(&current).unwrap();
+    tls.reload(Directory::Cluster).unwrap();
+    tls.check_clients();
+    node.end().await.expect("it gets GOAWAY");
+    renewed.call(true).await.unwrap();
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Uses new certificates when their files change, and warns before a certificate expires.
+//! Uses new certificates when their files change, checks those of connected clients again, and warns before a certificate expires.
 
 use std::path::Path;
 use std::time::Duration;
@@ -64,6 +64,9 @@ pub(crate) fn watch(tls: Option<NodeTls>, clock: Clock, tasks: &mut TaskSet) {
                 certificates.extend(watch.check_expiry(now_s));
             }
             publish(&certificates, now_s);
+
+            let tls = tls.clone();
+            offload(move || tls.check_clients()).await;
         }
         TaskResult::Ok(())
     });

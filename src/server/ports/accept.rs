@@ -2,26 +2,32 @@
 //!
 //! Some connections over the limit are accepted for a few seconds: their calls are rejected with an error
 //! that names the limit, and health probes are answered.
+//!
+//! Each connection has a server of its own, so that it can end gracefully when its certificate is no longer accepted.
 
 use std::collections::{HashMap, VecDeque};
-use std::future::Future;
+use std::convert::Infallible;
+use std::future::{Future, pending};
 use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use futures::{Stream, stream};
+use futures::future::select;
+use futures::{Stream, StreamExt as _, stream};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Sleep};
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::server::Connected;
 use tracing::{debug, info, warn};
 
 use quorate_api::wire::tls;
+use quorate_api::wire::tls::clients::OpenClient;
 use quorate_api::wire::tls::directory::NodeTls;
 use quorate_api::wire::tls::stream::Stream as Socket;
 use quorate_base::env::open_files;
@@ -50,6 +56,8 @@ const HTTP1_READ_BYTES_MAX: usize = 32 * 1024;
 
 /// How long a connection over the limit stays open.
 const REJECTED_DURATION: Duration = Duration::from_secs(5);
+/// How long the calls of a connection may continue after its certificate was refused. Streams never end by themselves.
+const REFUSED_GRACE: Duration = Duration::from_secs(3);
 /// How often the log reports that a port is full.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -143,12 +151,14 @@ impl Sockets {
     fn add_reader(&self, number: u64) -> Arc<Connection> {
         let readers = Arc::clone(&self.0.locked().readers);
         let sockets = self.clone();
-        readers.add(move || {
-            if let Some(handle) = sockets.0.locked().handles.get(&number) {
-                // The connection may have ended already.
-                let _ = handle.shutdown(Shutdown::Both);
-            }
-        })
+        readers.add(move || sockets.close(number))
+    }
+
+    fn close(&self, number: u64) {
+        if let Some(handle) = self.0.locked().handles.get(&number) {
+            // The connection may have ended already.
+            let _ = handle.shutdown(Shutdown::Both);
+        }
     }
 
     /// Counts a connection and completes its handshake.
@@ -179,7 +189,11 @@ impl Sockets {
             tls.log_refusal(port, address, error);
         }
         let (socket, credentials) = accepted?;
+        let refused = CancellationToken::new();
         Ok(Accepted {
+            _client: tls.and_then(|tls| tls.add_client(port, address, &socket, &credentials, &refused)),
+            refused,
+            end: None,
             socket,
             // Messages between nodes are gathered before they are encoded.
             gathering: (port != Port::Nodes).then(Gathering::default),
@@ -190,7 +204,7 @@ impl Sockets {
             } else {
                 Protocol::Http2
             },
-            _registration: registration,
+            registration,
             preface: Some(Preface {
                 missing: PREFACE.len(),
                 time_limit: Box::pin(tokio::time::sleep(PREFACE_TIMEOUT)),
@@ -259,6 +273,41 @@ pub fn incoming(
     stream::unfold(incoming, async |mut incoming| Some((incoming.next().await, incoming)))
 }
 
+/// Serves each connection until `closing` is cancelled, and returns when all have ended. `serve` gets a token for its connection,
+/// after which it must only finish the calls in progress. The end of the connection cancels that token too.
+pub(super) async fn serve_each<F: Future<Output = ()> + Send + 'static>(
+    incoming: impl Stream<Item = io::Result<Accepted>>,
+    closing: CancellationToken,
+    serve: impl Fn(Accepted, CancellationToken) -> F,
+) {
+    let mut incoming = Box::pin(incoming);
+    let mut connections = JoinSet::new();
+    loop {
+        let accepted = tokio::select! {
+            biased;
+            () = closing.cancelled() => break,
+            Some(_ended) = connections.join_next() => continue,
+            Some(accepted) = incoming.next() => accepted,
+        };
+        match accepted {
+            Ok(mut accepted) => {
+                let closing = closing.child_token();
+                accepted.end = Some(closing.clone().drop_guard());
+                let refusal = accepted.close_when_refused(closing.clone());
+                let serving = Box::pin(serve(accepted, closing));
+                connections.spawn(async move {
+                    select(serving, pin!(refusal)).await;
+                });
+            }
+            Err(error) => debug!(%error, "a connection was not accepted"),
+        }
+    }
+
+    // Closes the port, so that new clients go to another node at once.
+    drop(incoming);
+    while connections.join_next().await.is_some() {}
+}
+
 /// A listener and the handshakes in progress. A slow client does not delay others.
 struct Incoming {
     listener: TcpListener,
@@ -305,7 +354,12 @@ pub struct Accepted {
     caller: Caller,
     connection: Arc<Connection>,
     protocol: Protocol,
-    _registration: Registration,
+    registration: Registration,
+    /// Cancelled when the certificate of the client is no longer accepted.
+    refused: CancellationToken,
+    _client: Option<OpenClient>,
+    /// Tells its server that the connection has ended.
+    end: Option<DropGuard>,
     /// `None` after the preface has arrived.
     preface: Option<Preface>,
     /// The limit that the connection exceeds, and the time until it is closed.
@@ -348,6 +402,20 @@ impl Connected for Accepted {
 }
 
 impl Accepted {
+    /// When the certificate is refused, cancels `closing`, and closes the socket a little later.
+    fn close_when_refused(&self, closing: CancellationToken) -> impl Future<Output = Infallible> + use<> {
+        let refused = self.refused.clone();
+        let sockets = self.registration.sockets.clone();
+        let number = self.registration.number;
+        async move {
+            refused.cancelled().await;
+            closing.cancel();
+            tokio::time::sleep(REFUSED_GRACE).await;
+            sockets.close(number);
+            pending().await
+        }
+    }
+
     fn read_some(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let socket = Pin::new(&mut self.socket);
         if self.protocol != Protocol::Http1 || buffer.remaining() <= HTTP1_READ_BYTES_MAX {
@@ -441,7 +509,6 @@ impl AsyncWrite for Accepted {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures::StreamExt;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     const REJECTED_MAX: usize = 4;

@@ -13,11 +13,13 @@ pub mod grpc;
 pub mod http_api;
 mod etcd_json;
 
+use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures::{StreamExt as _, stream};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
@@ -26,10 +28,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::codegen::{self, http};
 use tonic::server::NamedService;
+use tonic::service::Routes;
 use tonic::transport::Server;
-use tonic::transport::server::Router;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
+use tracing::debug;
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::connector::{
@@ -50,7 +53,7 @@ use quorate_base::telemetry::metrics::Port;
 use quorate_base::types::RequestId;
 
 use crate::memory::budgets::Budgets;
-use crate::ports::accept::{Limit, Sockets};
+use crate::ports::accept::{Accepted, Limit, Sockets};
 use crate::ports::endpoint::{Endpoint, Guard};
 use crate::ports::grpc::forwards::ForwardEndpoint;
 use crate::ports::grpc::{admin, cluster, kv, placement, transport};
@@ -192,8 +195,8 @@ impl GrpcServer {
         let endpoint = Arc::new(self.endpoint(Guard::Clients));
         let budget = self.clients_budget.clone().checked_by(self.service.clone());
         let (reporter, health) = tonic_health::server::health_reporter();
-        let router = server(CALLS_PER_CLIENT_MAX, self.client_window())
-            .add_service(OtherPort)
+        let server = server(CALLS_PER_CLIENT_MAX, self.client_window());
+        let routes = Routes::new(OtherPort)
             .add_service(
                 budget.limited(
                     KvServer::new(kv::KvService::new(endpoint.clone(), budget.clone(), stop.token.clone()))
@@ -214,7 +217,7 @@ impl GrpcServer {
         let limit = Limit::of_clients(Port::Clients, self.client_connections_max, self.client_ports);
         tokio::select! {
             biased;
-            served = self.serve(router, listener, stop, limit) => served,
+            served = self.serve(server, routes, listener, stop, limit) => served,
             never = follow_readiness(reporter, ready) => match never {},
         }
     }
@@ -242,10 +245,10 @@ impl GrpcServer {
         };
         let transport = transport::TransportService::new(endpoint.clone(), forwards, stop.token.clone());
         let (reporter, health) = tonic_health::server::health_reporter();
-        let router = server(CALLS_PER_NODE_MAX, STREAM_WINDOW_BYTES)
+        let server = server(CALLS_PER_NODE_MAX, STREAM_WINDOW_BYTES)
             .http2_keepalive_timeout(Some(NODE_KEEPALIVE_TIMEOUT))
-            .max_frame_size(NODE_FRAME_BYTES_MAX)
-            .add_service(RequestBudget::of_health(&self.budgets).limited(health))
+            .max_frame_size(NODE_FRAME_BYTES_MAX);
+        let routes = Routes::new(RequestBudget::of_health(&self.budgets).limited(health))
             .add_service(
                 transport_budget
                     .limited(TransportServer::new(transport).max_decoding_message_size(MESSAGE_BYTES_MAX)),
@@ -267,7 +270,7 @@ impl GrpcServer {
         let limit = Limit::of_nodes();
         tokio::select! {
             biased;
-            served = self.serve(router, listener, stop, limit) => served,
+            served = self.serve(server, routes, listener, stop, limit) => served,
             never = follow_readiness(reporter, ready) => match never {},
         }
     }
@@ -277,11 +280,19 @@ impl GrpcServer {
         u32::try_from(self.budgets.sizes.stream_window).unwrap_or(STREAM_WINDOW_BYTES)
     }
 
-    async fn serve(&self, router: Router, listener: TcpListener, stop: Stop, limit: Limit) -> Result<()> {
+    async fn serve(
+        &self,
+        server: Server,
+        routes: Routes,
+        listener: TcpListener,
+        stop: Stop,
+        limit: Limit,
+    ) -> Result<()> {
         let sockets = Sockets::with_limit(limit, Arc::clone(&self.budgets.readers));
-        let closing = stop.token.clone().cancelled_owned();
         let incoming = accept::incoming(listener, sockets.clone(), self.tls.clone());
-        serve_until(router.serve_with_incoming_shutdown(incoming, closing), sockets, stop).await
+        let routes = routes.prepare();
+        let serve = move |accepted, closing| serve_one(server.clone(), routes.clone(), accepted, closing);
+        serve_until(accept::serve_each(incoming, stop.token.clone(), serve), sockets, stop).await
     }
 
     fn endpoint(&self, guard: Guard) -> Endpoint {
@@ -299,7 +310,7 @@ impl NamedService for OtherPort {
 
 impl<T> codegen::Service<http::Request<T>> for OtherPort {
     type Response = http::Response<Body>;
-    type Error = std::convert::Infallible;
+    type Error = Infallible;
     type Future = Ready<Result<Self::Response, Self::Error>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
@@ -331,12 +342,18 @@ fn reflection() -> tonic_reflection::server::Builder<'static> {
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
 }
 
+/// Serves one connection. After `closing`, it takes no new calls.
+async fn serve_one(server: Server, routes: Routes, accepted: Accepted, closing: CancellationToken) {
+    // tonic would close the connection at the end of this stream. It returns only after `closing`.
+    let incoming = stream::iter([Ok::<_, Infallible>(accepted)]).chain(stream::pending());
+    if let Err(error) = server.serve_with_incoming_shutdown(routes, incoming, closing.cancelled_owned()).await
+    {
+        debug!(%error, "a connection was not served");
+    }
+}
+
 /// Runs a server that ends by itself after `stop`. Closes its connections if that takes too long.
-async fn serve_until<E: std::error::Error>(
-    serving: impl Future<Output = Result<(), E>>,
-    sockets: Sockets,
-    stop: Stop,
-) -> Result<()> {
+async fn serve_until(serving: impl Future<Output = ()>, sockets: Sockets, stop: Stop) -> Result<()> {
     tokio::pin!(serving);
     let grace_over = async {
         stop.token.cancelled().await;
@@ -344,21 +361,18 @@ async fn serve_until<E: std::error::Error>(
     };
     tokio::select! {
         biased;
-        served = &mut serving => return served.map_err(failed),
+        () = &mut serving => return Ok(()),
         () = grace_over => sockets.cut_off(),
     }
     match timeout(CUT_OFF_TIMEOUT, serving).await {
-        Ok(served) => served.map_err(failed),
+        Ok(()) => Ok(()),
         Err(_elapsed) => {
             Err(Error::Internal("connections did not end after their sockets were closed".to_owned()))
         }
     }
 }
 
-async fn follow_readiness(
-    reporter: HealthReporter,
-    mut ready: watch::Receiver<bool>,
-) -> std::convert::Infallible {
+async fn follow_readiness(reporter: HealthReporter, mut ready: watch::Receiver<bool>) -> Infallible {
     loop {
         let status = match *ready.borrow_and_update() {
             true => ServingStatus::Serving,

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use rustls::pki_types::UnixTime;
 use rustls::server::{Accepted, Acceptor};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
@@ -51,8 +52,8 @@ where
     let stream = timeout(HANDSHAKE_MAX, handshake).await??;
 
     let invalid = |reason| io::Error::new(io::ErrorKind::InvalidData, format!("the certificate {reason}"));
-    let credentials =
-        configs.credentials(stream.get_ref().1.peer_certificates().unwrap_or_default()).map_err(invalid)?;
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    let credentials = configs.credentials(chain, UnixTime::now()).map_err(invalid)?;
     Ok((Stream::Tls(Box::new(stream.into())), credentials))
 }
 

@@ -3,24 +3,28 @@
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use rustls::ClientConfig;
 use rustls::pki_types::UnixTime;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use quorate_base::env::clock::Clock;
 use quorate_base::env::tasks::offload;
 use quorate_base::telemetry::metrics::Port;
+use quorate_base::types::caller::Credentials;
 
 use crate::error::Error;
 use crate::wire::tls::certificate::Certificate;
+use crate::wire::tls::clients::{Client, OpenClient, OpenClients};
 use crate::wire::tls::configs;
 use crate::wire::tls::files::TlsFiles;
 use crate::wire::tls::name::TlsName;
 use crate::wire::tls::node_configs::{CheckedFiles, NodeConfigs};
 use crate::wire::tls::refusals::Refusals;
+use crate::wire::tls::stream::Stream;
 
 /// How often the files are read.
 pub const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
@@ -76,6 +80,7 @@ struct NodeDirectories {
     clock: Clock,
     current: RwLock<Arc<NodeConfigs>>,
     refusals: Refusals,
+    clients: Arc<OpenClients>,
 }
 
 impl NodeTls {
@@ -93,8 +98,13 @@ impl NodeTls {
             .map_err(|reason| TlsError { directory: Directory::Cluster, dir: options.dir.clone(), reason })?;
 
         let current = RwLock::new(Arc::new(configs));
-        let tls =
-            NodeTls(Arc::new(NodeDirectories { options, clock, current, refusals: Refusals::default() }));
+        let tls = NodeTls(Arc::new(NodeDirectories {
+            options,
+            clock,
+            current,
+            refusals: Refusals::default(),
+            clients: Arc::default(),
+        }));
         tls.reload(Directory::External)?;
         Ok(tls)
     }
@@ -123,6 +133,42 @@ impl NodeTls {
     /// Logs why the handshake with a client failed, unless the client has only closed the connection.
     pub fn log_refusal(&self, port: Port, address: SocketAddr, error: &io::Error) {
         self.0.refusals.log(port, address, error);
+    }
+
+    /// Includes a connection in [`NodeTls::check_clients`], which cancels `refused`. `None` if it has no certificate.
+    pub fn add_client<T>(
+        &self,
+        port: Port,
+        address: SocketAddr,
+        stream: &Stream<T>,
+        credentials: &Credentials,
+        refused: &CancellationToken,
+    ) -> Option<OpenClient> {
+        Some(self.0.clients.add(Client {
+            port,
+            address,
+            chain: stream.chain()?.to_vec(),
+            credentials: credentials.clone(),
+            connected_at: UnixTime::now(),
+            refused: refused.clone(),
+            verified: Mutex::default(),
+        }))
+    }
+
+    /// Refuses the open connections whose certificates the current files do not accept any more. Blocks.
+    pub fn check_clients(&self) {
+        let configs = self.configs();
+        let now = time_of(&self.0.clock);
+        for client in self.0.clients.accepted() {
+            if let Err(reason) = client.check(&configs, now) {
+                self.0.refusals.log_closing(client.port, client.address, &client.credentials, &reason);
+                client.refused.cancel();
+            }
+        }
+    }
+
+    pub fn clients(&self) -> Arc<OpenClients> {
+        Arc::clone(&self.0.clients)
     }
 
     pub(super) fn configs(&self) -> Arc<NodeConfigs> {

@@ -190,15 +190,24 @@ impl NodeConfigs {
         })
     }
 
+    /// Checks a chain as the handshake at a port for clients does. The error is a reason for messages.
+    pub(super) fn verify(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), String> {
+        let (first, others) = chain.split_first().ok_or("the client has no certificate")?;
+        self.any_verifier.verify_client_cert(first, others, now).map(drop).map_err(|error| error.to_string())
+    }
+
     /// What a chain proves that a handshake with these settings has accepted. The error is a reason for messages.
-    pub(super) fn credentials(&self, chain: &[CertificateDer<'_>]) -> Result<Credentials, String> {
+    pub(super) fn credentials(
+        &self,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<Credentials, String> {
         let Some((first, others)) = chain.split_first() else {
             return Ok(Credentials::Missing);
         };
         let certificate = Certificate::parse(first)?;
 
         // The handshake does not say which CA has verified the certificate.
-        let now = UnixTime::now();
         let is_of_cluster =
             self.external.is_none() || self.cluster_verifier.verify_client_cert(first, others, now).is_ok();
         // A certificate of the cluster must not become an external one by expiring just now.

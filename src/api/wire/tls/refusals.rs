@@ -11,6 +11,7 @@ use tracing::warn;
 
 use quorate_base::env::sync::Locked;
 use quorate_base::telemetry::metrics::Port;
+use quorate_base::types::caller::Credentials;
 
 use crate::wire::tls::failure::explain_refusal;
 
@@ -37,6 +38,19 @@ impl Refusals {
         };
         if self.is_due(address.ip(), &reason, Instant::now()) {
             warn!(port = port.as_str(), %address, reason, "a client could not connect");
+        }
+    }
+
+    /// Logs why an open connection is closed.
+    pub(super) fn log_closing(
+        &self,
+        port: Port,
+        address: SocketAddr,
+        credentials: &Credentials,
+        reason: &str,
+    ) {
+        if self.is_due(address.ip(), reason, Instant::now()) {
+            warn!(port = port.as_str(), %address, %credentials, reason, "certificate is no longer accepted; closing its connection");
         }
     }
 

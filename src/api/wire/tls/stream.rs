@@ -5,6 +5,7 @@ use std::io::IoSlice;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsStream;
 
@@ -22,6 +23,14 @@ impl<T> Stream<T> {
         match self {
             Stream::Plain(plain) => plain,
             Stream::Tls(tls) => tls.get_ref().0,
+        }
+    }
+
+    /// The certificates that the other side has shown.
+    pub(super) fn chain(&self) -> Option<&[CertificateDer<'static>]> {
+        match self {
+            Stream::Plain(_) => None,
+            Stream::Tls(tls) => tls.get_ref().1.peer_certificates(),
         }
     }
 }

@@ -6,46 +6,31 @@ use std::io;
 use std::pin::pin;
 
 use axum::{Extension, Router};
-use futures::StreamExt;
 use futures::stream::BoxStream;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected as _;
 use tracing::debug;
 
-use crate::ports::accept::Accepted;
+use crate::ports::accept::{Accepted, serve_each};
 use crate::ports::monitoring::accept::IDLE_MAX;
 use crate::ports::{CALLS_PER_CLIENT_MAX, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, WINDOWS_PER_CONNECTION};
 
 /// Accepts connections until `closing` is cancelled. Returns when their requests have ended.
 pub(super) async fn serve_all(
-    mut incoming: BoxStream<'static, io::Result<Accepted>>,
+    incoming: BoxStream<'static, io::Result<Accepted>>,
     routes: Router,
     window_bytes: u32,
     closing: CancellationToken,
 ) {
-    let mut connections = JoinSet::new();
-    loop {
-        tokio::select! {
-            biased;
-            () = closing.cancelled() => break,
-            Some(_ended) = connections.join_next() => {}
-            Some(accepted) = incoming.next() => match accepted {
-                Ok(accepted) => {
-                    let routes = routes.clone().layer(Extension(accepted.connect_info()));
-                    connections.spawn(serve_one(accepted, routes, window_bytes, closing.clone()));
-                }
-                Err(error) => debug!(%error, "a connection was not accepted"),
-            },
-        }
-    }
-    // Closes the port, so that new clients go to another node at once.
-    drop(incoming);
-    while connections.join_next().await.is_some() {}
+    let serve = move |accepted: Accepted, closing| {
+        let routes = routes.clone().layer(Extension(accepted.connect_info()));
+        serve_one(accepted, routes, window_bytes, closing)
+    };
+    serve_each(incoming, closing, serve).await;
 }
 
 async fn serve_one<S>(socket: S, routes: Router, window_bytes: u32, closing: CancellationToken)

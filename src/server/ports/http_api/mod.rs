@@ -12,7 +12,6 @@ mod routes;
 mod connections;
 mod browse;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +23,7 @@ use axum::http::header::{
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use futures::{FutureExt, StreamExt};
+use futures::StreamExt;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
@@ -43,7 +42,7 @@ use crate::ports::http_api::routes::{Call, Route};
 use crate::ports::monitoring::admit;
 use crate::ports::monitoring::rebinding::{AllowedHosts, WRONG_HOST};
 use crate::ports::request_budget::{ARRIVAL_MAX, RequestBudget};
-use crate::ports::{GrpcServer, Stop, failed, serve_until};
+use crate::ports::{GrpcServer, Stop, serve_until};
 
 /// How long a refusal waits for the rest of the request. A client that is still sending can lose an earlier answer.
 const REST_MAX: Duration = Duration::from_secs(1);
@@ -83,7 +82,7 @@ impl GrpcServer {
         let sockets = Sockets::with_limit(limit, Arc::clone(&self.budgets.readers));
         let accepted = incoming(listener, sockets.clone(), self.tls.clone()).boxed();
         let serving = connections::serve_all(accepted, routes, self.client_window(), stop.token.clone());
-        serve_until(serving.map(Ok::<(), Infallible>), sockets, stop).await
+        serve_until(serving, sockets, stop).await
     }
 }
 

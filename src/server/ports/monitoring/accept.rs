@@ -19,6 +19,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::{debug, error};
 
 use quorate_api::wire::tls;
+use quorate_api::wire::tls::clients::OpenClient;
 use quorate_api::wire::tls::directory::NodeTls;
 use quorate_api::wire::tls::stream::Stream;
 use quorate_base::env::sync::Locked;
@@ -64,6 +65,8 @@ struct Activity {
     has_request: bool,
     last: Instant,
     end: CancellationToken,
+    /// Set after a handshake with a certificate.
+    client: Option<OpenClient>,
 }
 
 impl OpenConnections {
@@ -71,6 +74,12 @@ impl OpenConnections {
         if let Some(activity) = self.0.locked().get_mut(&number) {
             activity.has_request = has_request;
             activity.last = Instant::now();
+        }
+    }
+
+    fn record_client(&self, number: u64, client: Option<OpenClient>) {
+        if let Some(activity) = self.0.locked().get_mut(&number) {
+            activity.client = client;
         }
     }
 
@@ -120,12 +129,16 @@ impl LimitedListener {
         self.last_number += 1;
         let connection = Connection::new((self.last_number, socket), permit, Arc::clone(&self.open));
         let (number, open, tls) = (self.last_number, Arc::clone(&self.open), self.tls.clone());
+        let refused = connection.refused.clone();
         self.handshakes.spawn(async move {
             let accepted = tls::accept::accept(tls.as_ref(), Port::Http, connection).await;
             if let (Err(error), Some(tls)) = (&accepted, &tls) {
                 tls.log_refusal(Port::Http, address, error);
             }
             let (stream, credentials) = accepted?;
+            let client =
+                tls.and_then(|tls| tls.add_client(Port::Http, address, &stream, &credentials, &refused));
+            open.record_client(number, client);
             // The last bytes of a handshake come from the client, but are no request.
             open.record_activity(number, false);
             Ok((stream, Caller { credentials, address: Some(address) }))
@@ -172,6 +185,8 @@ pub struct Connection {
     is_idle: bool,
     time_limit: Pin<Box<Sleep>>,
     ended: Pin<Box<WaitForCancellationFutureOwned>>,
+    /// Cancelled when the certificate of the client is no longer accepted. The connection then takes no further request.
+    refused: CancellationToken,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -181,9 +196,10 @@ impl Connection {
         permit: OwnedSemaphorePermit,
         open: Arc<OpenConnections>,
     ) -> Connection {
-        let end = CancellationToken::new();
+        let refused = CancellationToken::new();
+        let end = refused.child_token();
         let ended = Box::pin(end.clone().cancelled_owned());
-        let activity = Activity { has_request: false, last: Instant::now(), end };
+        let activity = Activity { has_request: false, last: Instant::now(), end, client: None };
         open.0.locked().insert(number, activity);
         Connection {
             socket,
@@ -192,6 +208,7 @@ impl Connection {
             is_idle: false,
             time_limit: Box::pin(tokio::time::sleep(STALLED_MAX)),
             ended,
+            refused,
             _permit: permit,
         }
     }
@@ -231,6 +248,10 @@ impl AsyncRead for Connection {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if self.refused.is_cancelled() {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.socket).poll_read(context, buffer);
         if buffer.filled().len() > before {

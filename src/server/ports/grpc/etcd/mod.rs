@@ -81,14 +81,13 @@ impl GrpcServer {
         let forget = forget_health(services.health.clone(), stop.token.clone());
         let routes = services.by_host(apis);
         let connection_window = CONNECTION_WINDOW_BYTES.min(WINDOWS_PER_CONNECTION * self.client_window());
-        let router = server(CALLS_MAX, self.client_window())
+        let server = server(CALLS_MAX, self.client_window())
             .initial_connection_window_size(connection_window)
-            .accept_http1(true)
-            .add_routes(routes);
+            .accept_http1(true);
         let limit = Limit::of_clients(Port::Etcd, CONNECTIONS_MAX, self.client_ports);
         tokio::select! {
             biased;
-            served = self.serve(router, listener, stop, limit) => served,
+            served = self.serve(server, routes, listener, stop, limit) => served,
             never = follow => match never {},
             never = forget => match never {},
         }
