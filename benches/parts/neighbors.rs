@@ -94,6 +94,8 @@ async fn compare(store: &Store, users: &Users, args: &Args, what: &str, prefix: 
 
 impl Users {
     async fn create(&self) -> Result<(), Failed> {
+        // The certificate with which the benchmark watches the cluster has no user.
+        self.run("n1", "user create certified").await?;
         self.run("n1", "role set all --prefix bench/ --read --write").await?;
         self.run("n1", "role set lost --prefix lost/ --read --write").await?;
         for user in ["first", "second"] {

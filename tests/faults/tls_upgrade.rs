@@ -1,7 +1,11 @@
 //! A cluster of the last release with TLS and users is upgraded and gets a second certificate, while that release's commands write.
+//! A certificate without a user works until all nodes are upgraded and none has `--accept-certified`.
 
 use std::cell::Cell;
 use std::path::Path;
+use std::time::Duration;
+
+use tokio::time::sleep;
 
 use crate::support::site::Site;
 use crate::support::tls::use_certificates;
@@ -9,13 +13,14 @@ use crate::support::{READY, Rig};
 use crate::upgrade::{BEFORE_0_7, earlier_program, release_of};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn earlier_commands_work_with_a_second_certificate_and_with_backups_of_users() {
+async fn users_outlast_an_upgrade_and_a_certificate_without_a_user_does_not() {
     let Some(earlier) = earlier_program() else {
         return;
     };
     let site = Site::create();
     let dir = site.directory.path();
     site.run("quorate cert node n1 n2 n3 && company-cert kv ec /CN=kv serverAuth DNS:kv.example.com").await;
+    site.run("quorate cert client shop stranger").await;
     let mut rig = Rig::new(&earlier, dir, &[]);
     use_certificates(&mut rig, &dir.join("certs"), "n1");
     rig.processes.start_all().unwrap();
@@ -28,22 +33,27 @@ async fn earlier_commands_work_with_a_second_certificate_and_with_backups_of_use
         "{old} role set all --all-keys --read && {old} user create ann --role all --token > token"
     ))
     .await;
+    site.run(&format!(
+        "{old} role set shop --prefix shop/ --write && {old} user create shop --role shop --certificate shop"
+    ))
+    .await;
     let has_users = !BEFORE_0_7.contains(&release_of(&earlier).await.as_str());
     let printed = site.run(&format!("{new} backup create before 2>&1")).await;
     assert_eq!(printed.contains("the backup lacks the users"), !has_users, "{printed}");
     site.expect("quorate backup list before -o json", 0, &format!(r#""users":{has_users}"#)).await;
 
     let is_upgraded = Cell::new(false);
-    let upgrade = async {
-        restart_with_second_certificate(&mut rig, dir).await;
+    let upgrading = async {
+        upgrade(&mut rig, &site).await;
         is_upgraded.set(true);
     };
     let write = async {
         while !is_upgraded.get() {
             site.run(&format!("{old} put greeting hello")).await;
+            site.run(&format!("{} {options} --tls-dir certs/shop put shop/a 1", earlier.display())).await;
         }
     };
-    tokio::join!(upgrade, write);
+    tokio::join!(upgrading, write);
 
     site.expect(
         &format!("{new} backup create after && quorate backup list after -o json"),
@@ -58,16 +68,29 @@ async fn earlier_commands_work_with_a_second_certificate_and_with_backups_of_use
     site.expect(&get, 0, "hello").await;
 }
 
-async fn restart_with_second_certificate(rig: &mut Rig, dir: &Path) {
-    let dir = dir.display();
+async fn upgrade(rig: &mut Rig, site: &Site) {
+    let dir = site.directory.path();
+    let put =
+        format!("quorate put a 1 --endpoints {} --timeout 60s --tls-dir certs/stranger", rig.endpoints());
     rig.processes.use_binary(Path::new(env!("CARGO_BIN_EXE_quorate")));
-    for node in 0..3 {
-        rig.processes.terminate(node, READY).await.unwrap();
-        rig.processes.set_arguments(
-            node,
-            &[&format!("--tls-dir={dir}/certs/n{}", node + 1), &format!("--external-tls-dir={dir}/kv")],
-        );
-        rig.processes.start(node).unwrap();
-        rig.ready(&[0, 1, 2]).await;
+    for (node, options) in [(0, &[][..]), (1, &[]), (2, &["--accept-certified"])] {
+        restart_with_second_certificate(rig, dir, node, options).await;
+        // Placement would refuse the certificate within this time.
+        sleep(Duration::from_secs(3)).await;
+        site.run(&put).await;
     }
+    let is_announced = |line: &str| line.contains("will be refused") && line.contains("stranger");
+    assert!((0..3).any(|node| rig.processes.log(node).lines().any(is_announced)));
+
+    restart_with_second_certificate(rig, dir, 2, &[]).await;
+    site.until(&format!("{put} 2>&1 | grep 'stranger belongs to no user'")).await;
+}
+
+async fn restart_with_second_certificate(rig: &mut Rig, dir: &Path, node: usize, options: &[&str]) {
+    let own = format!("--tls-dir={}/certs/n{}", dir.display(), node + 1);
+    let external = format!("--external-tls-dir={}/kv", dir.display());
+    rig.processes.terminate(node, READY).await.unwrap();
+    rig.processes.set_arguments(node, &[&[own.as_str(), external.as_str()], options].concat());
+    rig.processes.start(node).unwrap();
+    rig.ready(&[0, 1, 2]).await;
 }

@@ -38,6 +38,8 @@ async fn start(options: &str, as_root: &str) -> Site {
     site.start("n1", options).await;
     for command in [
         "put greeting hello",
+        // External certificates must be refused even then.
+        "user create certified",
         "role set all --all-keys --read --write --level operate",
         "user create shop --role all --certificate external:spiffe://example.com/shop",
         "user create backup --role all --certificate backup --token > backup.token",

@@ -50,7 +50,7 @@ async fn examples_with_tls_print_the_documented_output() {
     let shell = shell_of(&rig);
     let certs = shell.directory.path().join("certs");
     let mut differences = shell.run_blocks(SECURITY, 0, 1);
-    support::tls::use_certificates(&mut rig, &certs, "orders");
+    support::tls::use_certificates(&mut rig, &certs, "n1");
     rig.processes.start_all().unwrap();
     rig.ready(&[0, 1, 2]).await;
     let others = tokio::task::spawn_blocking(move || shell.run_blocks(SECURITY, 1, usize::MAX));

@@ -272,8 +272,8 @@ async fn a_viewer_sees_only_the_keys_that_it_may_read() {
     let setup = [
         "role set viewer --level view --prefix public/ --read",
         "role set app --prefix s --read --write",
-        "user create viewer --role viewer --certificate viewer",
         "user create app --role app --certificate app",
+        "user create viewer --role viewer --certificate viewer",
         "placement set split_processor_percent 0",
     ];
     for words in setup.into_iter().chain(BUSY) {

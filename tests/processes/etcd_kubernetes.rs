@@ -156,6 +156,7 @@ async fn the_limit_of_a_user_applies_to_its_etcd_clients() {
     for words in [
         "keyspace create etcd --etcd",
         "role set kube --keyspace etcd --read",
+        "user create bob --role kube --certificate bob",
         "user create alice --role kube --certificate alice",
         "user limit alice --operations-per-second 1",
     ] {

@@ -58,6 +58,8 @@ impl Cluster {
         let rig = start(dir.path()).await;
         clients.iter().for_each(|client| cert(dir.path(), &["client", client]));
         let cluster = Cluster { rig, dir };
+        // The rig has a certificate without a user.
+        cluster.quorate("user create certified").await;
         for node in 0..3 {
             let root = cluster.connect("n1", node);
             let is_known = async || call(&root, "role delete none").await.ends_with("role name not found");

@@ -138,7 +138,7 @@ async fn a_user_above_its_rate_is_refused_and_others_are_not() {
     let by =
         async |name: &str, words: &str| try_run(node, &format!("{words} --tls-dir {shown}/{name}")).await;
     by("n1", "role set all --prefix k --read --write").await.unwrap();
-    for user in ["alice", "bob"] {
+    for user in ["bob", "alice"] {
         by("n1", &format!("user create {user} --role all --certificate {user}")).await.unwrap();
     }
     let limit = "user limit alice --operations-per-second 1";

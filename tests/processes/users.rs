@@ -18,6 +18,7 @@ use quorate::wire::proto::etcd::{AuthenticateRequest, AuthenticateResponse, PutR
 use quorate::wire::tls::other_server::{OtherServerTls, TlsPaths};
 use support::Rig;
 use support::requests::{PlainClient, PlainStream, each_kind, numbered, outcome};
+use support::site::Site;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 use tonic::transport::Channel;
@@ -327,6 +328,12 @@ fn create_users(dir: &Path, rig: &Rig) {
     ] {
         as_root(dir, rig, arguments);
     }
+
+    // The rig is connected with a certificate that has no user.
+    let (is_done, refusal) = run(dir, rig, 0, &["user", "create", "ann", "--token"], None);
+    assert!(!is_done && refusal.contains("which have no user: orders;"), "{refusal}");
+    as_root(dir, rig, &["user", "create", "certified"]);
+
     for (name, roles) in
         [("orders", &["--role", "orders-app", "--role", "log"][..]), ("ann", &["--role", "viewer"])]
     {
@@ -428,6 +435,35 @@ async fn rights_are_enforced_by_every_node_and_without_placement() {
         wait_until(is_refused, support::READY).await;
         check(dir, &rig, node, &["get", "log/1"], Expected::Unknown);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_user_closes_a_cluster_once_no_other_certificate_is_connected() {
+    let mut site = Site::create();
+    site.run("quorate cert node n1 && quorate cert client shop shpo").await;
+    site.start("n1", "--tls-dir ./certs/n1").await;
+    site.run("quorate put salary 100 --tls-dir certs/shpo").await;
+    site.run("quorate role set shop --prefix shop/ --read --write --tls-dir certs/n1").await;
+
+    let mut watch = site.spawn("quorate watch salary --current --tls-dir certs/shpo > watched");
+    site.until("grep 100 watched").await;
+    let create = "quorate user create shop --role shop --certificate shop --token --tls-dir certs/n1";
+    site.expect(create, 3, "which have no user: shpo;").await;
+    let as_root = "--cacert certs/ca.crt --cert certs/n1/tls.crt --key certs/n1/tls.key";
+    let add = format!(
+        r#"curl -s {as_root} -d '{{"name": "ann", "password": "a"}}' https://n1:2379/v3/auth/user/add"#
+    );
+    site.expect(&add, 0, "which have no user: shpo;").await;
+
+    watch.kill().await.unwrap();
+    site.until(&format!("umask 022; {create} > token")).await;
+    site.expect("stat --format %a token", 0, "640").await;
+    site.run("quorate put shop/a 1 --tls-dir certs/shop").await;
+    site.until("quorate get salary --tls-dir certs/shpo 2>&1 | grep 'shpo belongs to no user'").await;
+
+    site.run("quorate user create certified --tls-dir certs/n1").await;
+    site.run("quorate user create ann --token --tls-dir certs/n1").await;
+    site.until("quorate get salary --tls-dir certs/shpo").await;
 }
 
 /// The result of a put with a certificate that has no user, once the node has decided about it.

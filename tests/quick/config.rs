@@ -231,6 +231,7 @@ fn conflicting_options_are_rejected_with_advice() {
         "--election-timeout-max 300ms",
         &["election_timeout_max", "election_timeout_min (300ms)"],
     );
+    assert_rejected("--tls-dir a --accept-certified --require-users", &["contradict each other"]);
     assert_rejected("--name two/words", &["name", "letters"]);
     assert_rejected("--log-segment-bytes 1MiB", &["log_segment_bytes", "at least 8MiB"]);
 }
@@ -267,6 +268,8 @@ fn public_addresses_are_accepted_with_their_required_options() {
     .unwrap();
     assert_eq!(options.client_address(), "here:7400");
     assert_eq!(options.node_address(), "here:7401");
+    let named = load("--advertise-client a:7400 --initial-cluster n1=b:7401 --allowed-hosts c").unwrap();
+    assert_eq!(named.host_names(), ["a", "b", "c"]);
     // Port 0 lets the system choose a port, as tests do.
     load("--listen-client 127.0.0.1:0 --listen-node 127.0.0.1:0 --listen-http 127.0.0.1:0").unwrap();
 }

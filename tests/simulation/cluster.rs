@@ -573,6 +573,7 @@ impl Machine {
         let failing = fails(node);
         Ok(Assembly {
             requires_users: false,
+            accepts_certified: false,
             audited_prefixes: Default::default(),
             round_trips: None,
             identity: Identity { cluster: CLUSTER, node: self.id, incarnation: member.incarnation },

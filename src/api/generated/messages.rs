@@ -4056,7 +4056,8 @@ pub mod arrange_request {
         #[prost(message, tag = "12")]
         RemoveNode(super::RemoveNode),
         /// Creates a user, or replaces the user with the same name if its change number is still AccessUser.change.
-        /// INVALID_ARGUMENT if a role does not exist or a certificate belongs to another user.
+        /// INVALID_ARGUMENT if a role does not exist or a certificate belongs to another user. With the first user, the cluster
+        /// begins to refuse certificates without a user; INVALID_ARGUMENT while such certificates are connected.
         #[prost(message, tag = "13")]
         PutUser(super::AccessUser),
         /// Deletes a user. Its certificates are refused from then on.
@@ -4068,7 +4069,7 @@ pub mod arrange_request {
         /// Deletes a role. INVALID_ARGUMENT if a user has it.
         #[prost(message, tag = "16")]
         DeleteRole(super::DeleteRole),
-        /// Accepts (true) or refuses (false) certificates that belong to no user.
+        /// Accepts (true) or refuses (false) certificates that belong to no user. Later users do not change that.
         #[prost(bool, tag = "17")]
         AcceptCertified(bool),
     }
@@ -4162,6 +4163,9 @@ pub struct AccessTable {
     /// Names of certificates that are refused, because their user was deleted.
     #[prost(string, repeated, tag = "4")]
     pub refused_certificates: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether an administrator has accepted certificates without a user. Set only in the table that placement stores.
+    #[prost(bool, tag = "10")]
+    pub keep_certified: bool,
 }
 /// Deletes a user. NOT_FOUND if it does not exist.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4216,6 +4220,9 @@ pub struct CopyAccessResponse {
     /// Whether the caller has the level ADMIN.
     #[prost(bool, tag = "3")]
     pub is_admin: bool,
+    /// Whether an administrator has accepted certificates without a user, so that the first user does not end that.
+    #[prost(bool, tag = "4")]
+    pub keeps_certified: bool,
 }
 /// Removes a dead node from the cluster permanently.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4428,6 +4435,16 @@ pub struct InspectResponse {
     /// The shards whose replica on this node lacks entries that it has acknowledged, and so does not vote. 0 is placement.
     #[prost(uint64, repeated, tag = "40")]
     pub shards_with_lost_entries: ::prost::alloc::vec::Vec<u64>,
+    /// Up to 100 connected certificates that have all keys because they belong to no user.
+    #[prost(message, repeated, tag = "45")]
+    pub certified: ::prost::alloc::vec::Vec<CertificateNames>,
+}
+/// The names of one certificate.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CertificateNames {
+    /// In the order in which a user is searched for.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The writes that have keys in the same shards. They are estimated from a sample.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -7011,6 +7028,9 @@ pub struct ReportRequest {
     /// Missing before 0.7.0.
     #[prost(message, optional, tag = "6")]
     pub usage: ::core::option::Option<NodeUsage>,
+    /// Whether the sender has the option --accept-certified.
+    #[prost(bool, tag = "7")]
+    pub accepts_certified: bool,
 }
 /// What a node has measured for the balance of load.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -195,7 +195,8 @@ pub struct AccessUser {
 pub struct AccessTable {
     pub users: Vec<AccessUser>,
     pub roles: Vec<AccessRole>,
-    /// Whether certificates of the CA that belong to no user are accepted, as the caller `certified`.
+    /// Whether certificates of the CA that belong to no user are accepted, as the caller `certified`. The first user ends that,
+    /// unless an administrator has accepted them.
     pub accepts_certified: bool,
     /// Names of certificates that are refused, because their user was deleted.
     pub refused_certificates: Vec<String>,
@@ -216,6 +217,11 @@ impl Default for AccessTable {
 impl AccessTable {
     pub fn user(&self, name: &AccessName) -> Option<&AccessUser> {
         self.users.iter().find(|user| user.name == *name)
+    }
+
+    /// Whether the table shows that the cluster has or had a user.
+    pub fn has_had_users(&self) -> bool {
+        !self.users.is_empty() || !self.refused_certificates.is_empty()
     }
 
     pub fn roles_of<'a>(&'a self, user: &'a AccessUser) -> impl Iterator<Item = &'a AccessRole> {
@@ -259,7 +265,7 @@ pub enum AccessChange {
     PutRole(AccessRole),
     /// Delete a role that no user has.
     DeleteRole(AccessName),
-    /// Accept or refuse certificates that belong to no user.
+    /// Accept or refuse certificates that belong to no user. Later users do not change that.
     AcceptCertified(bool),
 }
 
@@ -282,6 +288,8 @@ pub struct AccessCopy {
     pub caller: Option<AccessName>,
     /// Whether the caller has the level `admin`.
     pub is_admin: bool,
+    /// Whether an administrator has accepted certificates without a user, so that the first user does not end that.
+    pub keeps_certified: bool,
 }
 
 impl AccessCopy {
@@ -290,7 +298,7 @@ impl AccessCopy {
         for password in table.users.iter_mut().filter_map(|user| user.password.as_mut()) {
             *password = password.without_secret();
         }
-        AccessCopy { table, caller, is_admin }
+        AccessCopy { table, caller, is_admin, keeps_certified: false }
     }
 }
 

@@ -47,6 +47,8 @@ pub struct Inspection {
     pub certificate_left_s: Option<i64>,
     /// The users that need a new token.
     pub expiring_tokens: Vec<ExpiringToken>,
+    /// The names of each connected certificate that has all keys because it belongs to no user.
+    pub certified: Vec<Vec<String>>,
     /// The age of the last complete backup that it knows.
     pub backup_age: Option<Duration>,
     /// How far the cluster is behind its source, if it is a standby with a complete copy.

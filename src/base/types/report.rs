@@ -64,6 +64,8 @@ pub const READ_REPLICA_FEATURE_LEVEL: u32 = 9;
 pub const BOUND_FEATURE_LEVEL: u32 = 10;
 /// The first feature level whose nodes can be closed for the promotion of a standby.
 pub const CLOSURE_FEATURE_LEVEL: u32 = 11;
+/// The first feature level at which a cluster with users refuses certificates without a user.
+pub const CLOSED_ACCESS_FEATURE_LEVEL: u32 = 11;
 
 /// The state of a shard, as reported by its leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -102,6 +104,8 @@ pub struct Report {
     pub counted_bytes: BTreeMap<ShardId, u64>,
     /// `None` from nodes before 0.7.0.
     pub usage: Option<Usage>,
+    /// Whether the node has `--accept-certified`.
+    pub accepts_certified: bool,
     /// Number of the last change of placement's state that the node has received; 0 for none.
     pub since: u64,
 }

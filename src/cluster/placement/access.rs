@@ -4,7 +4,7 @@
 //! replicas do not depend on what the table means.
 
 use quorate_api::error::{Error, Result};
-use quorate_api::wire::convert::access::{decode_table, encode_table};
+use quorate_api::wire::convert::access::{decode_table, encode_stored_table, keeps_certified};
 use quorate_base::types::NodeId;
 use quorate_base::types::access::{
     AccessChange, AccessName, AccessRole, AccessTable, AccessUser, FORGOTTEN, RECORDS_MAX,
@@ -166,10 +166,14 @@ fn refused(field: &str, reason: String) -> Error {
 pub fn command(changes: Vec<AccessChange>, state: &PlacementState) -> Result<PlacementCommand> {
     let expected = state.access().number;
     let mut table = decode_table(state.access())?;
+    let mut keeps = keeps_certified(state.access());
     for change in changes {
+        if let AccessChange::AcceptCertified(accepts) = change {
+            keeps = accepts;
+        }
         table = changed(table, change, expected + 1)?;
     }
-    Ok(PlacementCommand::SetAccess { expected, table: encode_table(without_secrets(table))? })
+    Ok(PlacementCommand::SetAccess { expected, table: encode_stored_table(without_secrets(table), keeps)? })
 }
 
 /// The table as it is stored.
@@ -189,7 +193,8 @@ pub fn removal_of_secrets(state: &PlacementState) -> Option<PlacementCommand> {
     if next == table {
         return None;
     }
-    Some(PlacementCommand::SetAccess { expected: stored.number, table: encode_table(next).ok()? })
+    let table = encode_stored_table(next, keeps_certified(stored)).ok()?;
+    Some(PlacementCommand::SetAccess { expected: stored.number, table })
 }
 
 /// The nodes that have not confirmed the last change. One that was decommissioned and has stopped is not expected back.
@@ -210,6 +215,7 @@ mod tests {
     use std::slice;
 
     use super::*;
+    use quorate_api::wire::convert::access::encode_table;
     use quorate_base::types::access::{AccessToken, Level, TokenHash};
     use quorate_base::types::password::PasswordHash;
 

@@ -25,6 +25,7 @@ pub mod shortage;
 pub mod features;
 pub mod limits;
 pub mod access;
+pub mod certified;
 mod operator_end;
 pub mod round;
 pub mod overview;

@@ -110,6 +110,11 @@ impl ObservedState {
         self.nodes.get(&id).map(|history| &history.report)
     }
 
+    /// Whether a node had `--accept-certified` at its latest report.
+    pub fn accepts_certified(&self, id: NodeId) -> bool {
+        self.nodes.get(&id).is_some_and(|history| history.accepts_certified)
+    }
+
     /// Whether a node was dead in the last view, or is no member.
     pub fn is_dead(&self, state: &PlacementState, id: NodeId) -> bool {
         self.dead.contains(&id) || state.member(id).is_none()

@@ -39,6 +39,7 @@ pub(super) struct NodeHistory {
     pub(super) apply_percent: u64,
     pub(super) disk: DiskState,
     pub(super) broken_links: u32,
+    pub(super) accepts_certified: bool,
     /// When its first report arrived, or the first one after a restart.
     pub(super) began: Duration,
     pub(super) busy_since: Option<Duration>,
@@ -62,6 +63,7 @@ impl NodeHistory {
         }
         self.report = report.node.clone();
         self.received_at = received_at;
+        self.accepts_certified = report.accepts_certified;
         // A node that has just started has no measurement yet, but probably the same size.
         self.processors = report.usage.as_ref().and_then(|usage| usage.processors.or(self.processors));
         self.apply_percent = report.usage.as_ref().map_or(0, |usage| usage.apply_percent);

@@ -15,7 +15,7 @@ use crate::placement::observed::ObservedState;
 use crate::placement::operator_end::end_reason;
 use crate::placement::state::PlacementState;
 use crate::placement::view::View;
-use crate::placement::{access, node_removal, plan};
+use crate::placement::{access, certified, node_removal, plan};
 
 /// The most operators in one log entry. They take a few hundred kilobytes.
 const RECORDED_AT_ONCE_MAX: usize = 256;
@@ -43,6 +43,10 @@ pub fn upkeep(
     changes.extend(node_removals(state, view, policy));
     if let Some(command) = access::removal_of_secrets(state) {
         changes.push(Change { command, events: Vec::new() });
+    }
+    if let Some(command) = certified::closing_after_upgrade(state, observed) {
+        let event = "the cluster has users, so certificates without a user are now refused".to_owned();
+        changes.push(Change { command, events: vec![event] });
     }
     changes
 }

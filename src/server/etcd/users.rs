@@ -105,8 +105,7 @@ impl Users {
         Ok(vec![step])
     }
 
-    /// As in etcd, a certificate with the name of the user belongs to it, even if it has a password. Otherwise that
-    /// certificate would have the rights of `certified`.
+    /// As in etcd, a certificate with the name of the user belongs to it, even if it has a password.
     fn new_user(&self, name: &str, password: Option<StoredPassword>) -> Result<AccessUser> {
         let name = new_name("user", name, EtcdRefusal::UserEmpty)?;
         if self.table.user(&name).is_some() {

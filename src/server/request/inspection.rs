@@ -71,6 +71,7 @@ async fn inspect_here(host: &Host, shard: Option<ShardId>) -> Inspection {
         host.clock.median_ms().map(|median| host.clock.unchecked_ms() as i64 - median as i64);
     inspection.certificate_left_s = latest::certificate_left_s();
     inspection.expiring_tokens = host.cluster.access.expiring_tokens();
+    inspection.certified = host.cluster.access.connected_certified().unwrap_or_default();
     inspection.groups_lacking_replicas = latest::groups_lacking_replicas();
     let groups = host.replicas.registry.groups();
     inspection.groups_with_lost_entries =

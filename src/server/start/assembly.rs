@@ -54,6 +54,8 @@ pub struct Assembly {
     pub role: Role,
     /// Whether a new cluster refuses certificates without a user.
     pub requires_users: bool,
+    /// Whether users do not make the cluster refuse them.
+    pub accepts_certified: bool,
     pub audited_prefixes: AuditedPrefixes,
     /// Whether the node is ready.
     pub readiness: Readiness,
@@ -79,6 +81,7 @@ impl Assembly {
             own: self.member.clone(),
             labels: self.labels,
             role: self.role,
+            accepts_certified: self.accepts_certified,
             disk: Box::new(move || space.disk()),
             processors: self.processors,
             snapshot_throttle: Arc::clone(&base.stores.snapshot_throttle),

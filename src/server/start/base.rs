@@ -147,7 +147,8 @@ impl Base {
             Arc::clone(&self.stores.registry),
             Arc::clone(&self.channel),
             (observed.clone(), self.nodes()),
-            requires_users.then(|| Arc::clone(&self.access)),
+            Arc::clone(&self.access),
+            requires_users,
         );
         let watched = (observed.clone(), placement.clone());
         tasks.spawn("starting nodes", |stop| starting::watch(watched, Arc::clone(&self.channel), stop));

@@ -162,15 +162,16 @@ async fn open_node(
         labels: options.labels.0.clone(),
         role: options.role,
         requires_users: options.require_users,
+        accepts_certified: options.accept_certified,
         audited_prefixes: options.audit_writes.clone(),
         readiness: servers.readiness.clone(),
         processors: Box::new(move || processors.measure()),
     };
     let stores = assembly.open(&servers.node, tasks).await?;
 
-    if options.tls_dir.is_some() {
+    if let Some(tls) = &process.tls {
         let access = Arc::clone(&servers.node.get().map_err(internal)?.cluster.access);
-        access.require();
+        access.require(tls.clients());
         if options.require_users {
             warn_of_certified(Arc::clone(&access), tasks);
         }
@@ -187,7 +188,7 @@ fn warn_of_certified(access: Arc<Access>, tasks: &mut TaskSet) {
             sleep(Duration::from_millis(100)).await;
         }
         if access.accepts_certified() == Some(true) {
-            warn!("--require-users applies only to a new cluster; this one accepts certificates without a user until you run `quorate user delete certified`");
+            warn!("--require-users applies only to a new cluster; this one accepts certificates without a user until it has a user, or you run `quorate user delete certified`");
         }
 
         stop.cancelled().await;

@@ -84,6 +84,7 @@ pub fn report() -> Report {
         changed: vec![shard()],
         led: vec![shard_report()],
         counted_bytes: [(shard().id, 7)].into(),
+        accepts_certified: true,
         usage: Some(Usage {
             broken_links: 2,
             requests: [(

@@ -30,6 +30,7 @@ pub fn inspection() -> Inspection {
     all.sync_under_way = time(30);
     all.space_returns_in = time(31);
     all.expiring_tokens = vec![ExpiringToken { left_s: -32, user: "shop".to_owned() }];
+    all.certified = vec![vec!["spiffe://a/shop".to_owned(), "shop".to_owned()]];
     (all.clock_ahead_ms, all.certificate_left_s) = (Some(-15), Some(-16));
     (all.totals.conditional_writes, all.totals.failed_conditions, all.totals.disk_reads) = (17, 18, 19);
     (all.totals.processor_periods, all.totals.throttled_periods) = (20, 21);

@@ -21,6 +21,8 @@ def secure(program, tmp_path_factory):
     with Cluster(program, directory, size=1, has_tls=True) as cluster:
         cluster.run("keyspace", "create", "orders")
         cluster.run("role", "set", "app", "--keyspace", "orders", "--read", "--write")
+        cluster.run("role", "set", "all", "--all-keys", "--read", "--write")
+        cluster.run("user", "create", "client", "--role", "all", "--certificate", "client")
         cluster.token = cluster.run("user", "create", "app", "--role", "app", "--token")
         yield cluster
     shutil.rmtree(directory / "n1")

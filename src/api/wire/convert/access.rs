@@ -24,12 +24,17 @@ const TABLE_BYTES_MAX: usize = 256 * 1024;
 /// Longest name of a certificate, in bytes.
 const CERTIFICATE_BYTES_MAX: usize = 512;
 
-/// Encodes the table for placement.
+/// Encodes a table.
 ///
 /// # Errors
 /// [`Error::Invalid`] if it is too large.
 pub fn encode_table(table: AccessTable) -> Result<Key> {
-    let encoded = encode_table_message(table).encode_to_vec();
+    encode_stored_table(table, false)
+}
+
+/// The same for placement, which also stores whether an administrator has accepted certificates without a user.
+pub fn encode_stored_table(table: AccessTable, keep_certified: bool) -> Result<Key> {
+    let encoded = v1::AccessTable { keep_certified, ..encode_table_message(table) }.encode_to_vec();
     at_most("access", "bytes of users and roles", encoded.len(), TABLE_BYTES_MAX)?;
     Ok(encoded.into())
 }
@@ -39,6 +44,11 @@ pub fn decode_table(stored: &StoredAccess) -> Result<AccessTable> {
     decode_table_message(
         table.map_err(|error| Error::invalid("access", format!("cannot be decoded: {error}")))?,
     )
+}
+
+/// Whether an administrator has accepted certificates without a user.
+pub fn keeps_certified(stored: &StoredAccess) -> bool {
+    v1::AccessTable::decode(stored.table.clone()).is_ok_and(|table| table.keep_certified)
 }
 
 pub(super) fn encode_stored_access(stored: StoredAccess) -> v1::StoredAccess {
@@ -93,13 +103,21 @@ pub fn copy_request_out(cluster: Option<ClusterId>) -> v1::CopyAccessRequest {
 
 pub fn copy_out(copy: AccessCopy) -> v1::CopyAccessResponse {
     let caller = copy.caller.map(|name| name.to_string()).unwrap_or_default();
-    v1::CopyAccessResponse { table: Some(encode_table_message(copy.table)), caller, is_admin: copy.is_admin }
+    v1::CopyAccessResponse {
+        table: Some(encode_table_message(copy.table)),
+        caller,
+        is_admin: copy.is_admin,
+        keeps_certified: copy.keeps_certified,
+    }
 }
 
 pub fn copy_of(response: v1::CopyAccessResponse) -> Result<AccessCopy> {
     let caller =
         if response.caller.is_empty() { None } else { Some(decode_access_name("caller", &response.caller)?) };
-    Ok(AccessCopy::new(decode_table_message(required("table", response.table)?)?, caller, response.is_admin))
+    let table = decode_table_message(required("table", response.table)?)?;
+    let mut copy = AccessCopy::new(table, caller, response.is_admin);
+    copy.keeps_certified = response.keeps_certified;
+    Ok(copy)
 }
 
 fn encode_table_message(table: AccessTable) -> v1::AccessTable {
@@ -107,6 +125,7 @@ fn encode_table_message(table: AccessTable) -> v1::AccessTable {
         users: table.users.into_iter().map(encode_user).collect(),
         roles: table.roles.into_iter().map(encode_access_role).collect(),
         refuse_certified: !table.accepts_certified,
+        keep_certified: false,
         refused_certificates: table.refused_certificates,
     }
 }

@@ -151,6 +151,7 @@ pub fn report_out(report: Report) -> v1::ReportRequest {
         counted_bytes: counted.map(|(shard, bytes)| v1::CountedBytes { shard: shard.0, bytes }).collect(),
         changed: report.changed.into_iter().map(shard_out).collect(),
         since: report.since,
+        accepts_certified: report.accepts_certified,
         usage: report.usage.map(encode_node_usage),
         node: Some(encode_node_report(report.node)),
         led: report.led.into_iter().map(encode_shard_report).collect(),
@@ -162,6 +163,7 @@ pub fn report_of(request: v1::ReportRequest) -> Result<Report> {
     Ok(Report {
         changed: decode_shards(request.changed)?,
         since: request.since,
+        accepts_certified: request.accepts_certified,
         node: decode_node_report(required("node", request.node)?)?,
         led: led.collect::<Result<_>>()?,
         usage: request.usage.map(decode_node_usage).transpose()?,

@@ -60,6 +60,8 @@ pub struct ReportSources {
     pub own: Member,
     pub labels: Labels,
     pub role: Role,
+    /// Whether the node has `--accept-certified`.
+    pub accepts_certified: bool,
     /// Returns the size of the disk and the used bytes.
     pub disk: Box<dyn Fn() -> DiskUse + Send + Sync>,
     /// Measures the use of the processors.
@@ -200,6 +202,7 @@ impl Reporter {
                 }),
                 led: std::mem::replace(&mut reports, rest),
                 counted_bytes: self.reported.counted_bytes.borrow().clone(),
+                accepts_certified: self.reported.accepts_certified,
                 since: self.since,
             };
             let orders = self.placement.report(report).await?;

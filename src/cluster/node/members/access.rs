@@ -4,18 +4,19 @@
 //! hold while placement has no leader, also after a restart. Without a table, only the holders of node
 //! certificates are admitted.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, RwLock};
 
 use tracing::warn;
 
 use quorate_api::error::{Error, Result};
-use quorate_api::wire::convert::access::decode_table;
+use quorate_api::wire::convert::access::{decode_table, keeps_certified};
+use quorate_api::wire::tls::clients::OpenClients;
 use quorate_base::env::clock::Clock;
 use quorate_base::env::files::Files;
+use quorate_base::env::sync::Locked;
 use quorate_base::injected::is_injected;
 use quorate_base::types::access::{AccessName, AccessTable, AccessToken, Level, StoredAccess, TokenHash};
 use quorate_base::types::caller::{Credentials, DNS_PREFIX, EXTERNAL_PREFIX};
@@ -28,6 +29,8 @@ use crate::node::members::saved_list;
 use crate::node::members::saved_list::SavedList;
 
 const FILE: &str = "access";
+/// The certificates without a user that a node names in an answer, or logs for one table. Full: it leaves the others out.
+const CERTIFIED_NAMED_MAX: usize = 100;
 
 /// A caller that was recognized, and its rights.
 #[derive(Debug, Clone)]
@@ -49,8 +52,8 @@ impl Subject {
 /// The users and roles.
 pub struct Access {
     current: RwLock<Current>,
-    /// Whether the node needs the table to be ready: with TLS.
-    is_required: AtomicBool,
+    /// Set with TLS. The node then needs the table to be ready.
+    clients: OnceLock<Arc<OpenClients>>,
     root: Arc<Subject>,
     clock: Clock,
     saved: SavedList,
@@ -71,7 +74,7 @@ impl Access {
         let earlier = saved.read::<StoredAccess>()?.pop();
         let access = Access {
             current: RwLock::default(),
-            is_required: AtomicBool::new(false),
+            clients: OnceLock::new(),
             root: Subject::of("root", None, Rights::on_all_keys(Level::Admin)),
             clock,
             saved,
@@ -99,14 +102,14 @@ impl Access {
         Ok(self.saved.read()?.pop().unwrap_or_default())
     }
 
-    /// Makes the node ready only when it can recognize users.
-    pub fn require(&self) {
-        self.is_required.store(true, Ordering::Relaxed);
+    /// For a node with TLS, which is ready only when it can recognize users.
+    pub fn require(&self, clients: Arc<OpenClients>) {
+        self.clients.get_or_init(|| clients);
     }
 
     /// Whether all users are recognized that the node must know.
     pub fn is_ready(&self) -> bool {
-        self.is_known() || !self.is_required.load(Ordering::Relaxed)
+        self.is_known() || self.clients.get().is_none()
     }
 
     /// Whether this node has ever received a table that it can use.
@@ -149,7 +152,7 @@ impl Access {
                 let earlier = self.known();
                 let earlier = earlier.as_ref().map(|known| &known.token_ends);
                 let token_ends = TokenEnds::new(&table, earlier, self.clock.wall_ms());
-                Some(Arc::new(Known::of(table, token_ends)))
+                Some(Arc::new(Known::of(table, keeps_certified(stored), token_ends)))
             }
             Err(error) => {
                 warn!(%error, number = stored.number, "users and roles cannot be read; only node certificates are admitted");
@@ -174,6 +177,20 @@ impl Access {
     /// Whether a certificate without a user may use all keys. `None` while the table is not known.
     pub fn accepts_certified(&self) -> Option<bool> {
         self.known().map(|known| known.certified.is_some())
+    }
+
+    /// Whether an administrator has accepted certificates without a user.
+    pub fn keeps_certified(&self) -> bool {
+        self.known().is_some_and(|known| known.keeps_certified)
+    }
+
+    /// The names of each connected certificate that counts as `certified`. `None` without TLS.
+    pub fn connected_certified(&self) -> Option<Vec<Vec<String>>> {
+        let connected = self.clients.get()?.certificates().into_iter();
+        let known = self.known();
+        let is_certified =
+            |names: &Vec<String>| known.as_ref().is_some_and(|known| known.is_certified(names));
+        Some(connected.filter(is_certified).take(CERTIFIED_NAMED_MAX).collect())
     }
 
     /// The users that will soon have no valid token.
@@ -220,10 +237,13 @@ struct Known {
     /// Index in `users` by the name of a certificate; `None`: refused.
     certificates: HashMap<String, Option<usize>>,
     certified: Option<Arc<Subject>>,
+    keeps_certified: bool,
+    /// The certificates that were logged. `None` unless the cluster is going to refuse those without a user.
+    announced: Option<Mutex<HashSet<String>>>,
 }
 
 impl Known {
-    fn of(table: AccessTable, token_ends: TokenEnds) -> Known {
+    fn of(table: AccessTable, keeps_certified: bool, token_ends: TokenEnds) -> Known {
         let mut known = Known {
             users: Vec::new(),
             tokens: HashMap::new(),
@@ -233,6 +253,8 @@ impl Known {
             certified: table
                 .accepts_certified
                 .then(|| Subject::of("certified", None, Rights::on_all_keys(Level::Operate))),
+            keeps_certified,
+            announced: (table.has_had_users() && !keeps_certified).then(Mutex::default),
         };
         for (at, user) in table.users.iter().enumerate() {
             let roles: Vec<_> = table.roles_of(user).collect();
@@ -286,13 +308,34 @@ impl Known {
             (Some((name, None)), _) => {
                 Err(format!("certificate {name} was removed from its user, or the user was deleted"))
             }
-            (None, Some(certified)) => Ok(certified.clone()),
+            (None, Some(certified)) => {
+                self.maybe_announce_refusal(names);
+                Ok(certified.clone())
+            }
             (None, None) => {
                 let name = names.first().map(String::as_str).unwrap_or_default();
                 Err(format!(
                     "certificate {name} belongs to no user; create one with `quorate user create NAME --certificate {name}`"
                 ))
             }
+        }
+    }
+
+    fn is_certified(&self, names: &[String]) -> bool {
+        self.certified.is_some() && !names.iter().any(|name| self.certificates.contains_key(name))
+    }
+
+    /// Logs each certificate once.
+    fn maybe_announce_refusal(&self, names: &[String]) {
+        let Some((announced, name)) = self.announced.as_ref().zip(names.first()) else {
+            return;
+        };
+        let mut announced = announced.locked();
+        if announced.len() < CERTIFIED_NAMED_MAX && announced.insert(name.clone()) {
+            warn!(
+                certificate = name,
+                "certificate belongs to no user, and will be refused when all nodes are upgraded and none has --accept-certified; create a user for it"
+            );
         }
     }
 

@@ -59,8 +59,15 @@ impl Options {
             (None, Some(name), _) => return rejected("tls_name", name, needs_dir),
             (None, _, Some(dir)) => return rejected("external_tls_dir", dir.display(), needs_dir),
             (None, None, None) if self.require_users => return rejected("require_users", true, needs_dir),
+            (None, None, None) if self.accept_certified => {
+                return rejected("accept_certified", true, needs_dir);
+            }
             (None, None, None) => return Ok(None),
         };
+        if self.accept_certified && self.require_users {
+            let reason = "--accept-certified and --require-users contradict each other; remove one of them";
+            return rejected("accept_certified", true, reason);
+        }
 
         let name = self
             .tls_name

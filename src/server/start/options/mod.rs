@@ -191,9 +191,13 @@ options! {
         /// client certificates, as external ones, which need a user
         external_tls_dir: Option<PathBuf> = None, "DIR";
 
-        /// Let a new cluster refuse certificates without a user from its first request on, as after `quorate user delete
-        /// certified`. Give it to all initial nodes. It does not change a cluster that exists
+        /// Let a new cluster refuse certificates without a user from its first request on, instead of from its first
+        /// user on. Give it to all initial nodes. It does not change a cluster that exists
         require_users: bool = false, "BOOL";
+
+        /// Keep accepting certificates without a user, with all keys, although the cluster has users. It holds while any
+        /// node has this option, and does not open a cluster that refuses them already
+        accept_certified: bool = false, "BOOL";
 
         /// Allow listen addresses other than loopback without TLS, although everyone can then read and write
         insecure: bool = false, "BOOL";

@@ -2,8 +2,11 @@
 
 mod silence;
 
+use std::fs::{File, Permissions};
 use std::io;
 use std::io::{BufReader, BufWriter, IsTerminal, Read, Write};
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
@@ -46,6 +49,8 @@ pub struct Environment {
     stdout: Mutex<Box<dyn Write + Send>>,
     stderr: StandardErrorLines,
     silence: Arc<Silence>,
+    /// Whether the streams are those of the process.
+    is_of_process: bool,
     /// Whether standard input is a terminal.
     pub stdin_is_terminal: bool,
     /// Whether standard output is a terminal.
@@ -69,6 +74,7 @@ impl Environment {
             BufWriter::new(io::stdout()),
             StandardError,
         );
+        environment.is_of_process = true;
         environment.stdin_is_terminal = io::stdin().is_terminal();
         environment.stdout_is_terminal = io::stdout().is_terminal();
         environment.stderr_is_terminal = io::stderr().is_terminal();
@@ -92,6 +98,7 @@ impl Environment {
             stdout: Mutex::new(Box::new(stdout)),
             stderr,
             silence: Arc::new(Silence::new(move |line| lines.write(line))),
+            is_of_process: false,
             stdin_is_terminal: false,
             stdout_is_terminal: false,
             stderr_is_terminal: false,
@@ -121,6 +128,22 @@ impl Environment {
         let stdin = BufReader::new(self.take_stdin()?);
         let answer = offload(move || input::read_line(stdin)).await?.unwrap_or_default();
         Ok(["y", "yes"].contains(&String::from_utf8_lossy(&answer).trim().to_lowercase().as_str()))
+    }
+
+    /// If standard output is a file, leaves it only to its owner and its group. A shell creates it readable for all users.
+    pub fn hide_output_from_others(&self) -> io::Result<()> {
+        const OTHERS: u32 = 0o007;
+        if !self.is_of_process {
+            return Ok(());
+        }
+
+        let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+        let metadata = output.metadata()?;
+        let mode = metadata.permissions().mode();
+        if metadata.is_file() && mode & OTHERS != 0 {
+            output.set_permissions(Permissions::from_mode(mode & !OTHERS))?;
+        }
+        Ok(())
     }
 
     /// Writes to standard output, buffered until [`Environment::flush`].

@@ -1,10 +1,6 @@
 //! Commands for users, their tokens and passwords: create, set, token, revoke, password, list, delete.
 
-use std::fs::File;
-use std::io;
 use std::io::{BufRead as _, BufReader, Read as _};
-use std::os::fd::AsFd as _;
-use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -66,12 +62,13 @@ pub async fn run(command: UserCommand, context: &Context) -> Result<(), Failure>
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Prints the token once: the cluster stores only its hash. The user `certified` stands for all certificates
-of the CA that belong to no user; create it again after you have deleted it.
+Prints the token once: the cluster stores only its hash.
+
+From its first user on, a cluster refuses certificates that belong to no user. So the first user is refused
+while such certificates are connected. To accept them with all keys, create the user `certified`.
 
 Example:
   quorate role set orders-app --keyspace orders --read --write
-  umask 077
   quorate user create orders --role orders-app --token --expires 90d > orders.token
   quorate get --keyspace orders 1001 --access-token-file orders.token")]
 pub struct CreateArgs {
@@ -116,9 +113,10 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
         change: 0,
     };
     let admin = context.admin()?;
+    let was_open = accepts_certified(&admin).await == Some(true);
     put(user, created, &admin, context).await?;
     limit::warn_of_earlier_limit(&name, &admin, context).await;
-    warn_of_certified(&args.certificate, &admin, context).await;
+    report_certified(was_open, &args.certificate, &admin, context).await;
     Ok(())
 }
 
@@ -140,31 +138,38 @@ async fn put(
         let line = format!("token {id} of user {}; it is shown only once", user.name);
         context.environment.notify(line);
     }
-    if is_output_readable_by_others().unwrap_or_default() {
+    if let Err(error) = context.environment.hide_output_from_others() {
         context
             .environment
-            .notify("every user of this machine can read the file with the token; run chmod 600 on it");
+            .notify(format!("other users may be able to read the file with the token: {error}"));
     }
     context.print_result(object, &created.text)
 }
 
-/// A misspelt name is not an error, but then the certificate has more rights than the user. An external one has none.
-async fn warn_of_certified(certificates: &[String], admin: &Admin, context: &Context) {
+/// Says that the first user has closed the cluster. In one that stays open, a certificate with a misspelled name has more rights than
+/// its user. An external one has none.
+async fn report_certified(was_open: bool, certificates: &[String], admin: &Admin, context: &Context) {
+    if !was_open {
+        return;
+    }
+
     let certificates: Vec<&str> =
         certificates.iter().map(String::as_str).filter(|name| !name.starts_with(EXTERNAL_PREFIX)).collect();
-    if !certificates.is_empty() && admin.access(None).await.is_ok_and(|found| found.table.accepts_certified) {
-        context.environment.notify(format!(
+    match accepts_certified(admin).await {
+        Some(false) => context.environment.notify("certificates that belong to no user are refused from now on"),
+        Some(true) if !certificates.is_empty() => context.environment.notify(format!(
             "a certificate that belongs to no user may read and change all keys, so check the name {}; when every \
              client has a user, run: {}",
             certificates.join(", "),
             context.command("user delete certified", &[])
-        ));
+        )),
+        Some(true) | None => {}
     }
 }
 
-fn is_output_readable_by_others() -> io::Result<bool> {
-    let output = File::from(io::stdout().as_fd().try_clone_to_owned()?).metadata()?;
-    Ok(output.is_file() && output.permissions().mode() & 0o004 != 0)
+/// `None` if the cluster does not answer.
+async fn accepts_certified(admin: &Admin) -> Option<bool> {
+    admin.access(None).await.ok().map(|found| found.table.accepts_certified)
 }
 
 /// A token that is not stored yet.
@@ -219,11 +224,12 @@ async fn set(args: SetArgs, context: &Context) -> Result<(), Failure> {
     }
     let certificates = user.certificates.clone();
     let is_new = user.change == 0;
+    let was_open = accepts_certified(&admin).await == Some(true);
     put(user, None, &admin, context).await?;
     if is_new {
         limit::warn_of_earlier_limit(&args.name, &admin, context).await;
     }
-    warn_of_certified(&certificates, &admin, context).await;
+    report_certified(was_open, &certificates, &admin, context).await;
     Ok(())
 }
 
@@ -233,7 +239,6 @@ A user can have 4 tokens. To replace one without an interruption, create another
 application, and delete the former one.
 
 Example:
-  umask 077
   quorate user token orders --expires 90d > orders.token
   quorate user revoke orders 5ea24b01")]
 pub struct TokenArgs {
@@ -406,9 +411,9 @@ fn described(token: &AccessToken, now_ms: u64) -> String {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The user is refused on every connected node within 2 seconds. Its certificates stay refused. Delete the
-user `certified` to refuse all certificates of the CA that belong to no user. Node certificates always have
-all rights.
+The user is refused on every connected node within 2 seconds. Its certificates stay refused. The user
+`certified` stands for all certificates of the CA that belong to no user. Node certificates always have all
+rights.
 
 Example:
   quorate user delete orders

@@ -451,16 +451,18 @@ class AccessUser(_message.Message):
     def __init__(self, name: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., tokens: _Optional[_Iterable[_Union[AccessToken, _Mapping]]] = ..., certificates: _Optional[_Iterable[str]] = ..., change: _Optional[int] = ..., password: _Optional[_Union[AccessPassword, _Mapping]] = ...) -> None: ...
 
 class AccessTable(_message.Message):
-    __slots__ = ("users", "roles", "refuse_certified", "refused_certificates")
+    __slots__ = ("users", "roles", "refuse_certified", "refused_certificates", "keep_certified")
     USERS_FIELD_NUMBER: _ClassVar[int]
     ROLES_FIELD_NUMBER: _ClassVar[int]
     REFUSE_CERTIFIED_FIELD_NUMBER: _ClassVar[int]
     REFUSED_CERTIFICATES_FIELD_NUMBER: _ClassVar[int]
+    KEEP_CERTIFIED_FIELD_NUMBER: _ClassVar[int]
     users: _containers.RepeatedCompositeFieldContainer[AccessUser]
     roles: _containers.RepeatedCompositeFieldContainer[AccessRole]
     refuse_certified: bool
     refused_certificates: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, users: _Optional[_Iterable[_Union[AccessUser, _Mapping]]] = ..., roles: _Optional[_Iterable[_Union[AccessRole, _Mapping]]] = ..., refuse_certified: bool = ..., refused_certificates: _Optional[_Iterable[str]] = ...) -> None: ...
+    keep_certified: bool
+    def __init__(self, users: _Optional[_Iterable[_Union[AccessUser, _Mapping]]] = ..., roles: _Optional[_Iterable[_Union[AccessRole, _Mapping]]] = ..., refuse_certified: bool = ..., refused_certificates: _Optional[_Iterable[str]] = ..., keep_certified: bool = ...) -> None: ...
 
 class DeleteUser(_message.Message):
     __slots__ = ("name",)
@@ -497,14 +499,16 @@ class CopyAccessRequest(_message.Message):
     def __init__(self, cluster_id: _Optional[bytes] = ...) -> None: ...
 
 class CopyAccessResponse(_message.Message):
-    __slots__ = ("table", "caller", "is_admin")
+    __slots__ = ("table", "caller", "is_admin", "keeps_certified")
     TABLE_FIELD_NUMBER: _ClassVar[int]
     CALLER_FIELD_NUMBER: _ClassVar[int]
     IS_ADMIN_FIELD_NUMBER: _ClassVar[int]
+    KEEPS_CERTIFIED_FIELD_NUMBER: _ClassVar[int]
     table: AccessTable
     caller: str
     is_admin: bool
-    def __init__(self, table: _Optional[_Union[AccessTable, _Mapping]] = ..., caller: _Optional[str] = ..., is_admin: bool = ...) -> None: ...
+    keeps_certified: bool
+    def __init__(self, table: _Optional[_Union[AccessTable, _Mapping]] = ..., caller: _Optional[str] = ..., is_admin: bool = ..., keeps_certified: bool = ...) -> None: ...
 
 class RemoveNode(_message.Message):
     __slots__ = ("node",)
@@ -595,7 +599,7 @@ class ExpiringToken(_message.Message):
     def __init__(self, user: _Optional[str] = ..., left_s: _Optional[int] = ...) -> None: ...
 
 class InspectResponse(_message.Message):
-    __slots__ = ("report", "disk", "refuses_puts", "history_held_ms", "read_time_us", "clock_ahead_ms", "certificate_left_s", "backup_age_ms", "standby_behind_ms", "groups_lacking_replicas", "conditional_writes", "failed_conditions", "disk_reads", "processor_periods", "throttled_periods", "shards", "failed_condition_keys", "slowed_callers", "sync_under_way_ms", "space_returns_in_ms", "expiring_tokens", "times_deposed", "budgets", "closed_readers", "copies", "writes", "expiry_overdue_shard", "expiry_overdue_ms", "merge_needs_bytes", "closure", "shards_with_lost_entries")
+    __slots__ = ("report", "disk", "refuses_puts", "history_held_ms", "read_time_us", "clock_ahead_ms", "certificate_left_s", "backup_age_ms", "standby_behind_ms", "groups_lacking_replicas", "conditional_writes", "failed_conditions", "disk_reads", "processor_periods", "throttled_periods", "shards", "failed_condition_keys", "slowed_callers", "sync_under_way_ms", "space_returns_in_ms", "expiring_tokens", "times_deposed", "budgets", "closed_readers", "copies", "writes", "expiry_overdue_shard", "expiry_overdue_ms", "merge_needs_bytes", "closure", "shards_with_lost_entries", "certified")
     REPORT_FIELD_NUMBER: _ClassVar[int]
     DISK_FIELD_NUMBER: _ClassVar[int]
     REFUSES_PUTS_FIELD_NUMBER: _ClassVar[int]
@@ -627,6 +631,7 @@ class InspectResponse(_message.Message):
     MERGE_NEEDS_BYTES_FIELD_NUMBER: _ClassVar[int]
     CLOSURE_FIELD_NUMBER: _ClassVar[int]
     SHARDS_WITH_LOST_ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    CERTIFIED_FIELD_NUMBER: _ClassVar[int]
     report: NodeReport
     disk: DiskParts
     refuses_puts: bool
@@ -658,7 +663,14 @@ class InspectResponse(_message.Message):
     merge_needs_bytes: int
     closure: str
     shards_with_lost_entries: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, report: _Optional[_Union[NodeReport, _Mapping]] = ..., disk: _Optional[_Union[DiskParts, _Mapping]] = ..., refuses_puts: bool = ..., history_held_ms: _Optional[int] = ..., read_time_us: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., certificate_left_s: _Optional[int] = ..., backup_age_ms: _Optional[int] = ..., standby_behind_ms: _Optional[int] = ..., groups_lacking_replicas: _Optional[int] = ..., conditional_writes: _Optional[int] = ..., failed_conditions: _Optional[int] = ..., disk_reads: _Optional[int] = ..., processor_periods: _Optional[int] = ..., throttled_periods: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[KeySample, _Mapping]]] = ..., failed_condition_keys: _Optional[_Union[KeySample, _Mapping]] = ..., slowed_callers: _Optional[_Iterable[_Union[SlowedCaller, _Mapping]]] = ..., sync_under_way_ms: _Optional[int] = ..., space_returns_in_ms: _Optional[int] = ..., expiring_tokens: _Optional[_Iterable[_Union[ExpiringToken, _Mapping]]] = ..., times_deposed: _Optional[int] = ..., budgets: _Optional[_Iterable[_Union[MemoryBudget, _Mapping]]] = ..., closed_readers: _Optional[int] = ..., copies: _Optional[_Iterable[_Union[CopyProgress, _Mapping]]] = ..., writes: _Optional[_Iterable[_Union[WrittenShards, _Mapping]]] = ..., expiry_overdue_shard: _Optional[int] = ..., expiry_overdue_ms: _Optional[int] = ..., merge_needs_bytes: _Optional[int] = ..., closure: _Optional[str] = ..., shards_with_lost_entries: _Optional[_Iterable[int]] = ...) -> None: ...
+    certified: _containers.RepeatedCompositeFieldContainer[CertificateNames]
+    def __init__(self, report: _Optional[_Union[NodeReport, _Mapping]] = ..., disk: _Optional[_Union[DiskParts, _Mapping]] = ..., refuses_puts: bool = ..., history_held_ms: _Optional[int] = ..., read_time_us: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., certificate_left_s: _Optional[int] = ..., backup_age_ms: _Optional[int] = ..., standby_behind_ms: _Optional[int] = ..., groups_lacking_replicas: _Optional[int] = ..., conditional_writes: _Optional[int] = ..., failed_conditions: _Optional[int] = ..., disk_reads: _Optional[int] = ..., processor_periods: _Optional[int] = ..., throttled_periods: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[KeySample, _Mapping]]] = ..., failed_condition_keys: _Optional[_Union[KeySample, _Mapping]] = ..., slowed_callers: _Optional[_Iterable[_Union[SlowedCaller, _Mapping]]] = ..., sync_under_way_ms: _Optional[int] = ..., space_returns_in_ms: _Optional[int] = ..., expiring_tokens: _Optional[_Iterable[_Union[ExpiringToken, _Mapping]]] = ..., times_deposed: _Optional[int] = ..., budgets: _Optional[_Iterable[_Union[MemoryBudget, _Mapping]]] = ..., closed_readers: _Optional[int] = ..., copies: _Optional[_Iterable[_Union[CopyProgress, _Mapping]]] = ..., writes: _Optional[_Iterable[_Union[WrittenShards, _Mapping]]] = ..., expiry_overdue_shard: _Optional[int] = ..., expiry_overdue_ms: _Optional[int] = ..., merge_needs_bytes: _Optional[int] = ..., closure: _Optional[str] = ..., shards_with_lost_entries: _Optional[_Iterable[int]] = ..., certified: _Optional[_Iterable[_Union[CertificateNames, _Mapping]]] = ...) -> None: ...
+
+class CertificateNames(_message.Message):
+    __slots__ = ("names",)
+    NAMES_FIELD_NUMBER: _ClassVar[int]
+    names: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class WrittenShards(_message.Message):
     __slots__ = ("shards", "per_second", "example", "borders")

@@ -11,7 +11,7 @@ use quorate_base::types::{read_replicas, standby};
 
 use crate::node::placement::client::PlacementClient;
 use crate::placement::{
-    PlacementAnswer, PlacementCommand, PlacementState, access, features, manual_operators, node_removal,
+    PlacementAnswer, PlacementCommand, PlacementState, features, manual_operators, node_removal,
 };
 
 impl PlacementClient {
@@ -22,7 +22,7 @@ impl PlacementClient {
             true => "they were changed at the same time; retry",
             false => "another operator is running on it; see `quorate operator list`",
         };
-        let (command, what) = self.command_for(arrangement, term, &state)?;
+        let (command, what) = self.command_for(arrangement, term, &state).await?;
         let answer = self.propose_here(command).await?;
         self.shared.observed.plan_soon();
         match answer {
@@ -33,7 +33,7 @@ impl PlacementClient {
     }
 
     /// The command for an administrator's request, and the name of what it changes.
-    fn command_for(
+    async fn command_for(
         &self,
         arrangement: Arrangement,
         term: u64,
@@ -119,7 +119,8 @@ impl PlacementClient {
                 (PlacementCommand::RetireKeyspace { name }, what)
             }
             Arrangement::ChangeAccess(change) => {
-                (access::command(vec![change], state)?, "the list of users and roles".to_owned())
+                let command = self.access_command(vec![change], term, state).await?;
+                (command, "the list of users and roles".to_owned())
             }
         })
     }

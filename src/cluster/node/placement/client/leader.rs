@@ -3,17 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
+use tokio::time::timeout;
 use tracing::warn;
 
 use quorate_api::error::{Error, Result};
 use quorate_api::standby_record;
 use quorate_api::wire::convert::access::decode_table;
 use quorate_api::wire::request::{
-    AdminRequest, AdminResponse, InternalRequest, InternalResponse, OverviewQuery, Request, Response,
+    AdminRequest, AdminResponse, Call, InternalRequest, InternalResponse, OverviewQuery, Request, Response,
 };
 use quorate_base::env::tasks::offload;
 use quorate_base::types::access::{AccessChange, AccessOverview};
+use quorate_base::types::inspection::InspectionQuery;
 use quorate_base::types::keyspace::Definition;
 use quorate_base::types::node::{Duty, Member};
 use quorate_base::types::overview::{Explained, Overview};
@@ -24,10 +26,12 @@ use quorate_base::types::shard::{ShardDescriptor, Size};
 use quorate_base::types::standby;
 use quorate_base::types::{GroupId, NodeId, ShardId};
 
-use crate::node::members::access::Access;
 use crate::node::placement::client::PlacementClient;
-use crate::placement::{PlacementAnswer, PlacementCommand, PlacementState, access, read_only};
+use crate::placement::{PlacementAnswer, PlacementCommand, PlacementState, access, certified, read_only};
 use crate::raft::Group;
+
+/// How long a node may take to name its clients. An attempt of a request to placement must also have time for its change.
+const INSPECTION_MAX: Duration = Duration::from_millis(600);
 
 impl PlacementClient {
     /// As [`PlacementClient::change_access`], if this node leads the placement group.
@@ -36,11 +40,46 @@ impl PlacementClient {
         expected: u64,
         changes: Vec<AccessChange>,
     ) -> Result<PlacementAnswer> {
-        let (_, state) = self.led_with_users().await?;
+        let (term, state) = self.led_with_users().await?;
         if state.access().number != expected {
             return Ok(PlacementAnswer::Outdated);
         }
-        self.propose_here(access::command(changes, &state)?).await
+        self.propose_here(self.access_command(changes, term, &state).await?).await
+    }
+
+    /// The command for an administrator's changes of users and roles. With the first user, it refuses certificates without a user.
+    pub(super) async fn access_command(
+        &self,
+        mut changes: Vec<AccessChange>,
+        term: u64,
+        state: &PlacementState,
+    ) -> Result<PlacementCommand> {
+        let observed = &self.shared.observed;
+        let first =
+            observed.show(term, state, |shown, _| certified::closing_user(&changes, state, shown.observed));
+        if let Some(user) = first {
+            certified::check_connected(user, &self.connected_certified(state).await)?;
+            changes.push(AccessChange::AcceptCertified(false));
+        }
+        access::command(changes, state)
+    }
+
+    /// The certificates without a user that are connected to any node. A node that does not answer must not prevent users.
+    async fn connected_certified(&self, state: &PlacementState) -> Vec<Vec<String>> {
+        let Some(own) = self.shared.access.connected_certified() else {
+            return Vec::new();
+        };
+
+        let me = self.shared.me;
+        let others: Vec<NodeId> =
+            state.members().map(|member| member.id).filter(|id| *id != me.node).collect();
+        let inspections = join_all(others.into_iter().map(|node| {
+            let request = AdminRequest::inspect(InspectionQuery::default());
+            let call = Call { request, deadline: INSPECTION_MAX, forwarded: true, cluster: Some(me.cluster) };
+            timeout(INSPECTION_MAX, self.shared.channel.node(node).ask(call))
+        }));
+        let answered = inspections.await.into_iter().flatten().flatten();
+        answered.flat_map(|inspection| inspection.certified).chain(own).collect()
     }
 
     /// Proposes a change if this node leads the placement group. Otherwise returns `NotLeader`, with the
@@ -226,8 +265,8 @@ impl PlacementClient {
     async fn led_with_users(&self) -> Result<(u64, Arc<PlacementState>)> {
         let (term, state) = self.led().await?;
         // In a cluster that exists, this node has received and saved the table, even an empty one.
-        let is_new = |received: &Arc<Access>| state.access().number == 0 && !received.is_known();
-        if !self.shared.required_users.as_ref().is_some_and(is_new) {
+        let is_new = || state.access().number == 0 && !self.shared.access.is_known();
+        if !(self.shared.requires_users && is_new()) {
             return Ok((term, state));
         }
 
@@ -287,10 +326,12 @@ pub(super) fn not_leader(leader: Option<NodeId>) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::members::access::Access;
     use crate::node::members::member_list::Nodes;
     use crate::node::placement::observed::ObservedCluster;
     use crate::node::replicas::opener::tests::NoNetwork;
     use quorate_base::env::clock::Clock;
+    use quorate_base::env::files::DiskFiles;
     use quorate_base::types::node::Identity;
     use quorate_base::types::{ClusterId, Incarnation};
 
@@ -300,7 +341,9 @@ mod tests {
         let me = Identity { cluster: ClusterId([1; 16]), node: NodeId(1), incarnation: Incarnation([1; 16]) };
         let others = (ObservedCluster::new(Clock::manual(0)), Arc::new(Vec::new) as Nodes);
         let (registry, channel) = (Arc::default(), Arc::new(NoNetwork));
-        let placement = PlacementClient::new(me, vec![me.node], registry, channel, others, None);
+        let dir = tempfile::tempdir().unwrap();
+        let access = Arc::new(Access::open(Arc::new(DiskFiles), dir.path(), Clock::manual(0)).unwrap());
+        let placement = PlacementClient::new(me, vec![me.node], registry, channel, others, access, false);
         let change = placement.propose_here(PlacementCommand::AllocateIds { count: 1 });
         let query = OverviewQuery { shards: false };
         let asked =

@@ -49,8 +49,10 @@ struct Shared {
     channel: Arc<dyn Channel>,
     observed: ObservedCluster,
     nodes: Nodes,
-    /// The users that this node has received; only with `--require-users`.
-    required_users: Option<Arc<Access>>,
+    /// The users that this node has received.
+    access: Arc<Access>,
+    /// Whether this node has `--require-users`.
+    requires_users: bool,
     /// Never held during an await.
     leader_cache: Mutex<LeaderCache>,
 }
@@ -64,11 +66,21 @@ impl PlacementClient {
         registry: Arc<Registry>,
         channel: Arc<dyn Channel>,
         (observed, nodes): (ObservedCluster, Nodes),
-        required_users: Option<Arc<Access>>,
+        access: Arc<Access>,
+        requires_users: bool,
     ) -> PlacementClient {
         let leader_cache = Mutex::new(LeaderCache::new(hosts, me.node));
         PlacementClient {
-            shared: Arc::new(Shared { me, registry, channel, observed, nodes, required_users, leader_cache }),
+            shared: Arc::new(Shared {
+                me,
+                registry,
+                channel,
+                observed,
+                nodes,
+                access,
+                requires_users,
+                leader_cache,
+            }),
         }
     }
 
