@@ -35,7 +35,7 @@ services:
     <<: *node
     volumes: ["n3-tls:/tls:ro"]
 
-  # After `quorate user delete certified`, this certificate needs a user with the rights of a backup.
+  # In a cluster with users, this certificate needs one with the rights of a backup.
   backup-cert:
     <<: *certs
     profiles: [backup]

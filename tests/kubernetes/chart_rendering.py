@@ -51,6 +51,7 @@ def check(helm: Path) -> None:
     check_monitoring(helm)
     check_alerts_for_backups(helm)
     check_read_replicas(helm)
+    check_access(helm)
     check_company_ca(helm)
     check_keys_and_authorities(helm)
     check_reused_values(helm)
@@ -120,6 +121,20 @@ def check_read_replicas(helm: Path) -> None:
         ("decommission", '"db-reads-0","db-reads-1"'),
         ("recommission", '"db-3"'),
     ]
+
+
+def check_access(helm: Path) -> None:
+    def render(settings: str) -> str:
+        return succeed(run(helm, "template", "db", CHART, "--set", settings))
+
+    accepting = render("acceptCertified=true,monitoring.serviceMonitor=true")
+    assert "QUORATE_ACCEPT_CERTIFIED" in accepting and "user-prometheus" in accepting
+    assert "QUORATE_REQUIRE_USERS" not in accepting and "refuse-others" not in accepting
+
+    plain = render("tls.mode=none,readReplicas.nodes=1,config.allowed_hosts=kv.example.com")
+    voters, readers = sorted(names.split(",") for names in re.findall(r'--allowed-hosts=(.*)"', plain))
+    assert {"db.shop.svc", "kv.example.com"} <= set(voters)
+    assert {"db-reads.shop.svc", "kv.example.com"} <= set(readers)
 
 
 def check_company_ca(helm: Path) -> None:

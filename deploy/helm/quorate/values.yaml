@@ -59,7 +59,8 @@ api:
 tls:
   # generated: Helm creates a CA and certificates for ten years. certManager: cert-manager creates and renews them.
   # existing: you create the Secrets RELEASE-node, RELEASE-user-NAME and, for read replicas, RELEASE-reads-node.
-  # none: every client may do everything.
+  # none: every client may do everything. The console and the HTTP API accept the names of the Services and pods; add others,
+  # such as that of an Ingress, in config.allowed_hosts.
   mode: generated
   # Further DNS names of the nodes, such as that of a load balancer, or *.DOMAIN for tenants of the etcd API. With
   # generated, delete the Secrets RELEASE-node and RELEASE-reads-node before an upgrade that changes them.
@@ -87,6 +88,9 @@ tls:
 # With the field certificate, the user lists that name and gets no Secret.
 #   shop: {prefix: shop/, read: true, certificate: "external:spiffe://example.com/shop"}
 users: {}
+# Keep accepting certificates without a user, with all keys, although the cluster has users. It does not open a cluster that
+# refuses them already.
+acceptCertified: false
 
 # All nodes, also those with read replicas, log the writes that they receive for keys with these prefixes. A prefix cannot
 # contain a comma. ["*"]: all keys.

@@ -891,6 +891,24 @@ spec:
             - {name: QUORATE_TLS_DIR, value: /tls}
           volumeMounts:
             - {name: tls, mountPath: /tls, readOnly: true}
+        - name: refuse-others
+          args: ["user","delete","certified"]
+          image: "registry.example.org/quorate:2"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          resources:
+            limits:
+              cpu: 1
+              memory: 512Mi
+          env:
+            - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.example.org:7400,db-1.db-nodes.shop.svc.example.org:7400,db-2.db-nodes.shop.svc.example.org:7400"}
+            - {name: QUORATE_TLS_DIR, value: /tls}
+          volumeMounts:
+            - {name: tls, mountPath: /tls, readOnly: true}
         - name: role-backup
           args: ["role","set","backup","--level=operate","--all-keys","--read"]
           image: "registry.example.org/quorate:2"
@@ -981,27 +999,9 @@ spec:
             - {name: QUORATE_TLS_DIR, value: /tls}
           volumeMounts:
             - {name: tls, mountPath: /tls, readOnly: true}
+      containers:
         - name: user-prometheus
           args: ["user","set","prometheus","--create","--role=prometheus","--certificate=prometheus"]
-          image: "registry.example.org/quorate:2"
-          imagePullPolicy: IfNotPresent
-          terminationMessagePolicy: FallbackToLogsOnError
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-          resources:
-            limits:
-              cpu: 1
-              memory: 512Mi
-          env:
-            - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.example.org:7400,db-1.db-nodes.shop.svc.example.org:7400,db-2.db-nodes.shop.svc.example.org:7400"}
-            - {name: QUORATE_TLS_DIR, value: /tls}
-          volumeMounts:
-            - {name: tls, mountPath: /tls, readOnly: true}
-      containers:
-        - name: refuse-others
-          args: ["user","delete","certified"]
           image: "registry.example.org/quorate:2"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError

@@ -853,6 +853,22 @@ spec:
             - {name: QUORATE_TLS_DIR, value: /tls}
           volumeMounts:
             - {name: tls, mountPath: /tls, readOnly: true}
+        - name: refuse-others
+          args: ["user","delete","certified"]
+          image: "quorate:0.10.0"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          resources:
+            requests: {cpu: 100m, memory: 128Mi}
+          env:
+            - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.cluster.local:7400,db-1.db-nodes.shop.svc.cluster.local:7400,db-2.db-nodes.shop.svc.cluster.local:7400"}
+            - {name: QUORATE_TLS_DIR, value: /tls}
+          volumeMounts:
+            - {name: tls, mountPath: /tls, readOnly: true}
         - name: role-prometheus
           args: ["role","set","prometheus","--level=none"]
           image: "quorate:0.10.0"
@@ -869,25 +885,9 @@ spec:
             - {name: QUORATE_TLS_DIR, value: /tls}
           volumeMounts:
             - {name: tls, mountPath: /tls, readOnly: true}
+      containers:
         - name: user-prometheus
           args: ["user","set","prometheus","--create","--role=prometheus","--certificate=prometheus"]
-          image: "quorate:0.10.0"
-          imagePullPolicy: IfNotPresent
-          terminationMessagePolicy: FallbackToLogsOnError
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-          resources:
-            requests: {cpu: 100m, memory: 128Mi}
-          env:
-            - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.cluster.local:7400,db-1.db-nodes.shop.svc.cluster.local:7400,db-2.db-nodes.shop.svc.cluster.local:7400"}
-            - {name: QUORATE_TLS_DIR, value: /tls}
-          volumeMounts:
-            - {name: tls, mountPath: /tls, readOnly: true}
-      containers:
-        - name: refuse-others
-          args: ["user","delete","certified"]
           image: "quorate:0.10.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError

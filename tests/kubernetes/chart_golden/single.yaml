@@ -100,6 +100,7 @@ spec:
             - serve
             - "--advertise-client=$(POD).db-nodes.shop.svc.cluster.local:7400"
             - "--advertise-node=$(POD).db-nodes.shop.svc.cluster.local:7401"
+            - "--allowed-hosts=db,db.shop,db.shop.svc,db.shop.svc.cluster.local,db-nodes,db-nodes.shop,db-nodes.shop.svc,db-nodes.shop.svc.cluster.local,$(POD).db-nodes,$(POD).db-nodes.shop,$(POD).db-nodes.shop.svc,$(POD).db-nodes.shop.svc.cluster.local"
             - "--auto-join=true"
             - "--data-dir=/data"
             - "--initial-cluster=db-0=db-0.db-nodes.shop.svc.cluster.local:7401"

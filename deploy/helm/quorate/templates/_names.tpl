@@ -147,3 +147,16 @@ Quorate CA {{ .Release.Namespace }}.{{ .Release.Name }}
 {{- end }}
 {{- concat $names ($root.Values.tls.extraNames | default list) | toJson }}
 {{- end }}
+
+{{/* The names of a pod and of its Services, which the console and the HTTP API accept without TLS. Takes the root context and the set. */}}
+{{- define "quorate.hostNames" -}}
+{{- $root := first . }}
+{{- $set := last . }}
+{{- $namespace := $root.Release.Namespace }}
+{{- $names := list }}
+{{- range list $set.name (print $set.name "-nodes") (print "$(POD)." $set.name "-nodes") }}
+{{- $service := printf "%s.%s.svc" . $namespace }}
+{{- $names = concat $names (list . (print . "." $namespace) $service (print $service "." $root.Values.clusterDomain)) }}
+{{- end }}
+{{- toJson $names }}
+{{- end }}

@@ -58,6 +58,10 @@ the set have the same options.
 {{- range $key, $value := .Values.config }}
 {{- $_ := set $options $key $value }}
 {{- end }}
+{{- if eq .Values.tls.mode "none" }}
+{{- $names := append (include "quorate.hostNames" (list . $set) | fromJsonArray) .Values.config.allowed_hosts }}
+{{- $_ := set $options "allowed_hosts" (compact $names | join ",") }}
+{{- end }}
 {{- $use := ternary "use=reads" "" (eq $set.component "reads") }}
 {{- $_ := set $options "labels" (list "zone=$(ZONE)" $use .Values.config.labels | compact | join ",") }}
 {{- toJson $options }}

@@ -78,7 +78,9 @@ spec:
             {{- /* As a variable, it also applies to commands in `kubectl exec`. */}}
             - {name: QUORATE_TLS_DIR, value: /tls}
             {{- end }}
-            {{- if include "quorate.users" . | fromJson }}
+            {{- if and $hasTls .Values.acceptCertified }}
+            - {name: QUORATE_ACCEPT_CERTIFIED, value: "true"}
+            {{- else if include "quorate.users" . | fromJson }}
             {{- /* After the loss of all volumes, no hook runs. It is a variable, because older images refuse an unknown flag. */}}
             - {name: QUORATE_REQUIRE_USERS, value: "true"}
             {{- end }}

@@ -1,5 +1,9 @@
 {{- with include "quorate.users" . | fromJson }}
 {{- $commands := list (list "wait" (list "status" "--wait=600")) }}
+{{- if not $.Values.acceptCertified }}
+{{- /* First, since the cluster refuses its first user while the certificates of the next ones are connected. */}}
+{{- $commands = append $commands (list "refuse-others" (list "user" "delete" "certified")) }}
+{{- end }}
 {{- range $name, $user := . }}
 {{- $role := list "role" "set" $name (print "--level=" ($user.level | default "none")) }}
 {{- $selections := compact (list $user.prefix $user.keyspace $user.allKeys) }}
@@ -26,8 +30,7 @@
 {{- end }}
 {{- $set = append $set (print "--certificate=" $certificate) }}
 {{- $commands = concat $commands (list (list (print "role-" $name) $role) (list (print "user-" $name) $set)) }}
-{{- end }}
-{{- $commands = append $commands (list "refuse-others" (list "user" "delete" "certified")) -}}
+{{- end -}}
 apiVersion: batch/v1
 kind: Job
 {{ include "quorate.metadata" (list $ "users") }}
