@@ -36,10 +36,14 @@ pub(crate) async fn watch(
     let end = shard.end.filter(|end| keys.has_inside(end));
     // The caller follows the keys behind the end only after this answer.
     let wait = if end.is_some() { Duration::ZERO } else { wanted.wait };
+    // The highest timestamp only asks where the shard ends.
+    if replica.reader().last_timestamp() == Timestamp::ZERO && wanted.after != Some(Timestamp::MAX) {
+        record_beginning(host, replica, &range, until).boxed().await?;
+    }
+
     let next = match wanted.after {
         None => replica.begin_watch(&range).boxed().await?,
         Some(after) => {
-            maybe_record_beginning(host, replica, &range, after, until).boxed().await?;
             check_not_lost(replica, &range, after).boxed().await?;
             match replica.watch(&range, after, || page_bytes(wanted), wait, until).await? {
                 Watched::Next(next)
@@ -81,19 +85,9 @@ async fn renew(
 }
 
 /// Only the first entry of a cluster records when its history began. Without one, a position of an earlier cluster would pass.
-async fn maybe_record_beginning(
-    host: &Host,
-    replica: &Replica,
-    range: &KeyRange,
-    after: Timestamp,
-    until: Instant,
-) -> Result<()> {
-    let is_position = after != Timestamp::ZERO && after != Timestamp::MAX;
-    if is_position && replica.reader().last_timestamp() == Timestamp::ZERO {
-        raise(host, &range.start, Timestamp(1), until).await?;
-        replica.begin_watch(range).await?;
-    }
-    Ok(())
+async fn record_beginning(host: &Host, replica: &Replica, range: &KeyRange, until: Instant) -> Result<()> {
+    raise(host, &range.start, Timestamp(1), until).await?;
+    replica.begin_watch(range).await.map(drop)
 }
 
 /// A watch continues at a timestamp that a shard with these keys has reached. If the shard is not there, a recovery has lost
