@@ -377,8 +377,8 @@ async fn a_backup_of_a_standby_has_a_whole_round_and_the_revisions_of_the_source
     let complete = Timestamp::from_wall(1_000_000_000_000);
     let stopped = Progress { complete, has_later: false, ..pair.progress().await };
     pair.put_as_run(PROGRESS_KEY, stopped.encode()).await;
-    let (code, error) = try_run(standby, &format!("backup create {backups}")).await.unwrap_err();
+    let (code, error) = try_run(standby, &format!("backup create {backups}-stopped")).await.unwrap_err();
     assert!(code == 6 && error.contains("only up to 2001-09-09T"), "{error}");
-    let plan = run(node, &format!("restore {backups} --dry-run -o json")).await;
+    let plan = run(node, &format!("restore {backups}-stopped --dry-run -o json")).await;
     assert!(plan.contains(r#""time":"2001-09-09T"#), "{plan}");
 }

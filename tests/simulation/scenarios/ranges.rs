@@ -171,10 +171,7 @@ fn a_standby_refuses_a_write_with_a_range() {
         admin.arrange(mark, None).await.unwrap();
         sleep(SETTLED).await;
         let error = refusal(cluster, &kv, RANGE, &["c"]).await;
-        assert!(
-            matches!(&error, Error::Unavailable { reason, .. } if reason.contains("a standby")),
-            "{error}"
-        );
+        assert!(error.to_string().contains("unavailable: it is a standby"), "{error}");
     });
 }
 
