@@ -63,17 +63,20 @@ impl Closer {
 
     /// Returns when no node acknowledges a write any more. After an error, the source can be closed too.
     pub async fn close(&self, closure: &Closure, patience: Duration) -> Result<()> {
-        self.set(Some(closure)).await?;
+        self.set(Some(closure.encode())).await?;
 
         let wanted = Some(closure.encode());
         let delay = "it has not confirmed that it is closed and that its writes have ended";
         self.wait_for_nodes(patience, delay, |inspection| inspection.closure == wanted).await.map(drop)
     }
 
-    /// Replaces the closure; `None` opens the source. The nodes follow within a second.
-    pub async fn set(&self, closure: Option<&Closure>) -> Result<()> {
-        let setting =
-            Arrangement::SetSetting { name: CLOSURE_SETTING.to_owned(), value: closure.map(Closure::encode) };
+    /// Opens the source. The nodes follow within a second.
+    pub async fn open(&self) -> Result<()> {
+        self.set(None).await
+    }
+
+    async fn set(&self, value: Option<String>) -> Result<()> {
+        let setting = Arrangement::SetSetting { name: CLOSURE_SETTING.to_owned(), value };
         self.admin.arrange(setting, None).await
     }
 

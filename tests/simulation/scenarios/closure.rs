@@ -79,7 +79,7 @@ fn a_closure_covers_restarted_and_new_nodes_that_cannot_reach_placement() {
         sleep(SETTLED).await;
         assert!(refusal(put_once(cluster, new, "a", &clock).await).contains("it is closed"));
 
-        closer.set(None).await.unwrap();
+        closer.open().await.unwrap();
         Kv::new(client(&[new], cluster, &clock))
             .put("a".into(), "1".into(), WriteOptions::default())
             .await

@@ -118,8 +118,8 @@ pub(super) async fn promote(
         source.record_promotion(context).await;
     }
 
-    let is_source_closed = args.close_source && !was_promoted;
-    let loss = match (is_source_closed, has_caught_up, progress.has_later) {
+    let loss = match (args.close_source, has_caught_up, progress.has_later) {
+        (true, _, _) if was_promoted => "an earlier command had promoted it",
         (true, _, _) => "it has all writes that the source has acknowledged, and the source is closed",
         (false, true, _) => {
             "it has all writes that the source acknowledged before this command, but gets no later ones"
@@ -129,7 +129,7 @@ pub(super) async fn promote(
     };
     let mut object = object(&progress);
     object["caught_up"] = has_caught_up.into();
-    object["source_closed"] = is_source_closed.into();
+    object["source_closed"] = (args.close_source && !was_promoted).into();
     object["users_compared"] = standby_users::compared_at(&users).into();
     let users = if was_promoted { String::new() } else { standby_users::remark(&users, context) };
     context.print_result(object, &format!("promoted: {}; {loss}{users}", complete(&progress)))
@@ -194,7 +194,7 @@ impl Switch {
             Ok(()) => return Ok(()),
             Err(error) => error,
         };
-        if self.was_closed || self.source.set(None).await.is_err() {
+        if self.was_closed || self.source.open().await.is_err() {
             return Err(Failure::from(error).unfinished("promotion", STAYS_CLOSED));
         }
         Err(Failure::from(error).unfinished("promotion", "the source is open again; repeat the command"))
@@ -220,11 +220,11 @@ impl Switch {
             if self.source.closure().await?.as_ref() != Some(&self.closure) {
                 return Ok(());
             }
-            self.source.set(Some(&Closure { is_promoted: true, ..self.closure.clone() })).await
+            self.source.close(&Closure { is_promoted: true, ..self.closure.clone() }, self.patience).await
         };
         if let Err(error) = recorded.await {
             context.note(&format!(
-                "warning: the source does not know of the promotion; repeat the command: {error}"
+                "warning: the source may not know of the promotion; repeat the command: {error}"
             ));
         }
     }
@@ -245,6 +245,6 @@ pub(super) async fn reopen(args: &ReopenArgs, context: &Context) -> Result<(), F
         )));
     }
 
-    source.set(None).await?;
+    source.open().await?;
     context.print_result(json!({ "opened": true }), &format!("cluster {cluster} is open again"))
 }
