@@ -120,6 +120,11 @@ impl ExportArgs {
         }
     }
 
+    /// A standby refuses the linearizable read with which a time is checked against all shards.
+    fn purpose(&self) -> Purpose<'static> {
+        if self.is_of_standby { Purpose::Read } else { Purpose::Copy }
+    }
+
     fn at_flag(&self) -> Option<(&'static str, String)> {
         self.timestamp().map(|at| ("at", text::timestamp(at)))
     }
@@ -227,7 +232,7 @@ async fn new_moment(
         None => now(range, context).await.map(Some).map_err(|failure| failure.or_try(PER_SHARD_ADVICE)),
         Some(Moment::Now) => now(range, context).await.map(Some),
         Some(moment @ (Moment::Ago(_) | Moment::Date(_) | Moment::At(_))) => {
-            moment.timestamp(&context.kv()?, range.clone(), Purpose::Copy).await.map(Some)
+            moment.timestamp(&context.kv()?, range.clone(), args.purpose()).await.map(Some)
         }
     }
 }
@@ -253,7 +258,7 @@ async fn moment_to_resume(
 
     let saved = target.output.as_ref().and_then(Output::saved_moment);
     let given = match args.at {
-        Some(moment) => Some(moment.timestamp(&context.kv()?, range.clone(), Purpose::Copy).await?),
+        Some(moment) => Some(moment.timestamp(&context.kv()?, range.clone(), args.purpose()).await?),
         None => None,
     };
     let reason = match (saved, given) {
