@@ -325,7 +325,7 @@ async fn only_the_owner_of_the_key_file_sees_the_secret() {
         (&["backup", "create", "PLACE", "--key-file", "KEYS"], 0),
         (&["backup", "list", "PLACE"], 0),
         (&["backup", "verify", "PLACE", "--key-file", "KEYS"], 0),
-        (&["restore", "PLACE", "--key-file", "KEYS"], 0),
+        (&["restore", "PLACE", "--key-file", "KEYS", "--again"], 0),
         (&["restore", "PLACE", "--key-file", &mistyped], 3),
         (&["restore", "PLACE", "--key-file", line], 3),
         (&["backup", "new-key", &mistyped], 3),
