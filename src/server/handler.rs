@@ -367,9 +367,7 @@ async fn member_status(host: &Host, node: NodeId, context: Context<'_>) -> Resul
 async fn copy_access(cluster: &ClusterView, context: Context<'_>) -> Result<Box<AccessCopy>> {
     let table = cluster.placement.access(context.until).await?.table;
     let Subject { user, rights, .. } = context.subject;
-    let mut copy = AccessCopy::new(table, user.clone(), rights.level() == Level::Admin);
-    copy.keeps_certified = copy.table.accepts_certified && cluster.access.keeps_certified();
-    Ok(Box::new(copy))
+    Ok(Box::new(AccessCopy::new(table, user.clone(), rights.level() == Level::Admin)))
 }
 
 async fn defrag(host: &Host, request: DefragRequest, context: Context<'_>) -> Result<DefragAnswer> {

@@ -113,6 +113,7 @@ async fn callers_keep_their_rights_after_a_restore() {
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_of_users_that_are_not_restored_are_refused() {
     let mut site = source().await;
+    site.run("quorate user create certified --tls-dir certs/n1").await;
     site.run("quorate backup create backups --tls-dir certs/reader").await;
     site.run("quorate backup create shop --prefix shop/ --tls-dir certs/reader").await;
 
@@ -122,6 +123,7 @@ async fn certificates_of_users_that_are_not_restored_are_refused() {
         site.expect(&format!("quorate restore {place} --tls-dir us/n1"), 3, "or add --accept-open").await;
     }
     site.expect("quorate get shop/a --tls-dir certs/stranger", 4, "").await;
+    site.run("quorate user create certified --tls-dir us/n1").await;
     site.run("export QUORATE_TLS_DIR=us/n1; quorate role set tenant --all-keys --read; quorate user create reader --token").await;
     site.expect("quorate restore shop --accept-open --tls-dir us/n1", 0, "restored 1 record").await;
 

@@ -4220,9 +4220,6 @@ pub struct CopyAccessResponse {
     /// Whether the caller has the level ADMIN.
     #[prost(bool, tag = "3")]
     pub is_admin: bool,
-    /// Whether an administrator has accepted certificates without a user, so that the first user does not end that.
-    #[prost(bool, tag = "4")]
-    pub keeps_certified: bool,
 }
 /// Removes a dead node from the cluster permanently.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

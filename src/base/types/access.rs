@@ -288,8 +288,6 @@ pub struct AccessCopy {
     pub caller: Option<AccessName>,
     /// Whether the caller has the level `admin`.
     pub is_admin: bool,
-    /// Whether an administrator has accepted certificates without a user, so that the first user does not end that.
-    pub keeps_certified: bool,
 }
 
 impl AccessCopy {
@@ -298,7 +296,7 @@ impl AccessCopy {
         for password in table.users.iter_mut().filter_map(|user| user.password.as_mut()) {
             *password = password.without_secret();
         }
-        AccessCopy { table, caller, is_admin, keeps_certified: false }
+        AccessCopy { table, caller, is_admin }
     }
 }
 

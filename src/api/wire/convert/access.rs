@@ -103,21 +103,13 @@ pub fn copy_request_out(cluster: Option<ClusterId>) -> v1::CopyAccessRequest {
 
 pub fn copy_out(copy: AccessCopy) -> v1::CopyAccessResponse {
     let caller = copy.caller.map(|name| name.to_string()).unwrap_or_default();
-    v1::CopyAccessResponse {
-        table: Some(encode_table_message(copy.table)),
-        caller,
-        is_admin: copy.is_admin,
-        keeps_certified: copy.keeps_certified,
-    }
+    v1::CopyAccessResponse { table: Some(encode_table_message(copy.table)), caller, is_admin: copy.is_admin }
 }
 
 pub fn copy_of(response: v1::CopyAccessResponse) -> Result<AccessCopy> {
     let caller =
         if response.caller.is_empty() { None } else { Some(decode_access_name("caller", &response.caller)?) };
-    let table = decode_table_message(required("table", response.table)?)?;
-    let mut copy = AccessCopy::new(table, caller, response.is_admin);
-    copy.keeps_certified = response.keeps_certified;
-    Ok(copy)
+    Ok(AccessCopy::new(decode_table_message(required("table", response.table)?)?, caller, response.is_admin))
 }
 
 fn encode_table_message(table: AccessTable) -> v1::AccessTable {

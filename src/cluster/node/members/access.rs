@@ -179,11 +179,6 @@ impl Access {
         self.known().map(|known| known.certified.is_some())
     }
 
-    /// Whether an administrator has accepted certificates without a user.
-    pub fn keeps_certified(&self) -> bool {
-        self.known().is_some_and(|known| known.keeps_certified)
-    }
-
     /// The names of each connected certificate that counts as `certified`. `None` without TLS.
     pub fn connected_certified(&self) -> Option<Vec<Vec<String>>> {
         let connected = self.clients.get()?.certificates().into_iter();
@@ -237,7 +232,6 @@ struct Known {
     /// Index in `users` by the name of a certificate; `None`: refused.
     certificates: HashMap<String, Option<usize>>,
     certified: Option<Arc<Subject>>,
-    keeps_certified: bool,
     /// The certificates that were logged. `None` unless the cluster is going to refuse those without a user.
     announced: Option<Mutex<HashSet<String>>>,
 }
@@ -253,7 +247,6 @@ impl Known {
             certified: table
                 .accepts_certified
                 .then(|| Subject::of("certified", None, Rights::on_all_keys(Level::Operate))),
-            keeps_certified,
             announced: (table.has_had_users() && !keeps_certified).then(Mutex::default),
         };
         for (at, user) in table.users.iter().enumerate() {

@@ -499,16 +499,14 @@ class CopyAccessRequest(_message.Message):
     def __init__(self, cluster_id: _Optional[bytes] = ...) -> None: ...
 
 class CopyAccessResponse(_message.Message):
-    __slots__ = ("table", "caller", "is_admin", "keeps_certified")
+    __slots__ = ("table", "caller", "is_admin")
     TABLE_FIELD_NUMBER: _ClassVar[int]
     CALLER_FIELD_NUMBER: _ClassVar[int]
     IS_ADMIN_FIELD_NUMBER: _ClassVar[int]
-    KEEPS_CERTIFIED_FIELD_NUMBER: _ClassVar[int]
     table: AccessTable
     caller: str
     is_admin: bool
-    keeps_certified: bool
-    def __init__(self, table: _Optional[_Union[AccessTable, _Mapping]] = ..., caller: _Optional[str] = ..., is_admin: bool = ..., keeps_certified: bool = ...) -> None: ...
+    def __init__(self, table: _Optional[_Union[AccessTable, _Mapping]] = ..., caller: _Optional[str] = ..., is_admin: bool = ...) -> None: ...
 
 class RemoveNode(_message.Message):
     __slots__ = ("node",)
