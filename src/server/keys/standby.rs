@@ -74,9 +74,7 @@ pub(crate) async fn admit(
         // The refusal must arrive before the deadline, or the outcome of a write would be unknown.
         let checked =
             Box::pin(timeout(deadline / 2, check_role(host, request, Instant::now() + deadline / 2))).await;
-        checked.map_err(|_| {
-            Error::unavailable("this node", "it does not know whether its cluster is in use")
-        })??;
+        checked.map_err(|_| not_checked(&host.cluster))??;
     }
 
     match request {
@@ -143,4 +141,16 @@ fn refusal(progress: &Progress) -> Error {
 fn closed() -> Error {
     let reason = "it is closed for the promotion of its standby; nothing was changed; use the standby, or see `quorate status`";
     Error::unavailable("this cluster", reason)
+}
+
+/// The error if the check has found no time. The last attempt of a client often has little, and the user sees its error.
+fn not_checked(cluster: &ClusterView) -> Error {
+    if cluster.closure.is_open() {
+        Error::unavailable(
+            "this cluster",
+            "it is a standby, unless it has just been promoted; nothing was changed",
+        )
+    } else {
+        Error::unavailable("this node", "it does not know whether its cluster is closed; nothing was changed")
+    }
 }
