@@ -144,6 +144,7 @@ pub async fn run(mut args: ExportArgs, context: &Context) -> Result<(), Failure>
     }
 
     let range = args.range.range(&args.encoding)?;
+    context.pin_cluster(context.timeout()).await?;
     let scope = Scope::of(&args, range, context).await?;
     let mut range = scope.stored_range();
     args.is_of_standby = reading::is_standby(&context.kv()?, &context.admin()?, &range).await;
@@ -173,7 +174,6 @@ pub async fn run(mut args: ExportArgs, context: &Context) -> Result<(), Failure>
     let mut progress = Progress::start(&context.environment, "exported", None);
     let copying = copy(&args, &scope, range.clone(), &mut target, &mut progress, context);
     let copying = async {
-        context.pin_cluster(context.timeout()).await?;
         match args.timestamp().filter(|_| !range.is_empty()) {
             Some(at) => Hold::if_possible(context.snapshots()?, &range, at, copying).await,
             None => copying.await,
@@ -205,7 +205,6 @@ pub async fn run(mut args: ExportArgs, context: &Context) -> Result<(), Failure>
             let mut next = String::new();
             if target.has_lost_moment {
                 args.at = None;
-                args.shards.per_shard = true;
                 next += "its moment is no longer kept, so begin again, or read each further shard at its own moment with --per-shard; ";
             }
             next += &next_step(&args, &scope, &range, &target, context);
@@ -463,13 +462,13 @@ fn resume_command(args: &ExportArgs, context: &Context) -> String {
     context.command(&command, &flags)
 }
 
-/// The given options without a value that a continuation needs too.
+/// The options without a value that a continuation needs too.
 fn switches(args: &ExportArgs) -> String {
     let switches = [
         (args.without_keyspaces, " --without-keyspaces"),
         (args.without_etcd, " --without-etcd"),
         (args.follower, " --follower"),
-        (args.shards.per_shard && args.at.is_none(), " --per-shard"),
+        (args.at.is_none() && !args.follower, " --per-shard"),
     ];
     switches.into_iter().filter(|(is_given, _)| *is_given).map(|(_, switch)| switch).collect()
 }
