@@ -68,7 +68,7 @@ impl Cursor {
     }
 
     /// The timestamp of the snapshot that it continues; 0 without one.
-    pub fn as_of(&self) -> u64 {
+    pub fn snapshot_timestamp(&self) -> u64 {
         self.last.resume_as_of
     }
 

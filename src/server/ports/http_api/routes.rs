@@ -284,7 +284,7 @@ impl<'a> Call<'a> {
             let keeps_moment = last.resume.is_none() && has_one_moment(&scan);
             next = cursor.after(&parts, last);
             if keeps_moment {
-                next = next.map(|next_part| next_part.with_as_of(cursor.as_of()));
+                next = next.map(|next_part| next_part.with_as_of(cursor.snapshot_timestamp()));
             }
         }
         Ok(json_response(json!({ "items": items, "next": next.map(|next| next.encode()) })))
