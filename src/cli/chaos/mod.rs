@@ -562,7 +562,9 @@ mod tests {
             assert!(page.contains("Requests that are not linearizable"), "{store_fault:?}");
         }
         let (_, page) = ending(StoreFault::LosesWrites).await;
-        assert!(page.contains("Lost writes") && page.contains("was acknowledged"));
+        let (_, section) = page.split_once("<h2>Lost writes</h2><pre>").unwrap();
+        let (evidence, _) = section.split_once("</pre>").unwrap();
+        assert!(evidence.contains("acknowledged"), "{evidence}");
     }
 
     #[tokio::test(start_paused = true)]
