@@ -149,7 +149,7 @@ async fn nodes_need_no_private_ca() {
     let _run = site.spawn(&format!(
         "quorate standby run --users --source https://n1:7400 {source} --endpoints https://us1:7400 --tls-dir us --tls-name node.us.example.com"
     ));
-    site.until("quorate get greeting --tls-dir shop --tls-name node.us.example.com").await;
+    site.until("quorate get greeting --follower --tls-dir shop --tls-name node.us.example.com").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
