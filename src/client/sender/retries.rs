@@ -10,9 +10,9 @@ use crate::attempts::Attempts;
 use crate::patience::Patience;
 use crate::retry::{self, AttemptState};
 
-/// Attempts for which a rejected request id is replaced. A rejection contains the cluster's time, so the next
+/// How often a rejected request id is replaced. A rejection contains the cluster's time, so the next
 /// id is usually right. But leaders whose clocks differ by hours could reject the ids alternately.
-const ATTEMPTS_FOR_TIME_MAX: u32 = 8;
+const REPLACEMENTS_MAX: u32 = 7;
 
 /// The failed attempts of one request.
 pub(super) struct Retries {
@@ -25,8 +25,7 @@ pub(super) struct Retries {
     /// The age at the first failure.
     first_failure: Option<Duration>,
     attempts: u32,
-    /// The attempts after which the deadline began again.
-    overloads: u32,
+    replacements: u32,
     tried_since_wait: usize,
     may_be_applied: bool,
     /// The only cluster that may get the request: that of its position, or the one that may have applied a write. No other
@@ -55,7 +54,7 @@ impl Retries {
             outage_max: if is_watch { Some(attempt) } else { None },
             first_failure: None,
             attempts: 0,
-            overloads: 0,
+            replacements: 0,
             tried_since_wait: 0,
             may_be_applied: false,
             bound_cluster: None,
@@ -92,11 +91,14 @@ impl Retries {
 
     /// Another id for a write that was rejected for the time in its id. There is none if an attempt can have been applied,
     /// since the write could then be applied twice.
-    pub(super) fn replacement(&self, error: &Error, id: RequestId) -> Option<RequestId> {
-        if self.may_be_applied || self.attempts - self.overloads >= ATTEMPTS_FOR_TIME_MAX {
+    pub(super) fn replacement(&mut self, error: &Error, id: RequestId) -> Option<RequestId> {
+        if self.may_be_applied || self.replacements >= REPLACEMENTS_MAX {
             return None;
         }
-        retry::replacement(error, id)
+
+        let replacement = retry::replacement(error, id)?;
+        self.replacements += 1;
+        Some(replacement)
     }
 
     /// Adapts the time limit of the next attempt, and returns what [`retry`] needs for its decision. The client knows
@@ -122,7 +124,6 @@ impl Retries {
     /// The request has waited for an overload to end, and gets its whole deadline again.
     pub(super) fn restart(&mut self, age: Duration) {
         self.end = age + self.deadline;
-        self.overloads += 1;
         self.tried_since_wait = 0;
     }
 
@@ -149,5 +150,28 @@ impl Retries {
             None => retry::final_error_of_read(error, self.previous_error),
         };
         self.tried.explain(error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_api::wire::request::{AdminRequest, StatusQuery};
+
+    /// A new cluster refuses ids from before its start.
+    #[test]
+    fn a_write_that_has_waited_for_its_cluster_gets_a_new_id() {
+        let second = Duration::from_secs(1);
+        let (request, _) = AdminRequest::status(StatusQuery::default()).into_parts();
+        let mut retries = Retries::new(&request, 10 * second, second);
+        for _ in 0..20 {
+            let error = Error::unavailable("n1", "connection refused");
+            retries.note_failure(&FailedAttempt { address: "n1".to_owned(), error, took: Duration::ZERO });
+        }
+
+        let too_old = Error::ClockBehind { by: 2 * second, retry_window: 300 * second };
+        let id = RequestId::new(1_000, Default::default());
+        let ids: Vec<RequestId> = std::iter::from_fn(|| retries.replacement(&too_old, id)).collect();
+        assert_eq!(ids, [id.at(3_000); REPLACEMENTS_MAX as usize]);
     }
 }
