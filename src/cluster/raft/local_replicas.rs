@@ -20,6 +20,12 @@ pub trait LocalReplicas: Send + Sync + 'static {
     /// Returns an error when it cannot reach the position. Cancel-safe: the call may be repeated.
     fn fulfill(&self, prerequisite: Prerequisite) -> BoxFuture<'static, Result<(), MachineError>>;
 
+    /// Whether this node has lost entries that the prerequisite needs, as after a restore of its disk. Their group has ended,
+    /// so no leader sends them again. Blocks.
+    fn has_lost(&self, _prerequisite: Prerequisite) -> Result<bool, MachineError> {
+        Ok(false)
+    }
+
     /// Stops these replicas permanently. Cancel-safe.
     fn stop(&self, replicas: Vec<ReplicaId>) -> BoxFuture<'static, ()>;
 }

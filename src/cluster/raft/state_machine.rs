@@ -139,6 +139,18 @@ impl HostedMachine {
         self.on_locked(self.machine(), work)
     }
 
+    /// Fails if this node can never fulfill the prerequisite. The replica is then quarantined, so that it is rebuilt. Blocks.
+    fn check_not_lost(&self, prerequisite: Prerequisite) -> Result<(), MachineError> {
+        if !self.local_replicas.has_lost(prerequisite)? {
+            return Ok(());
+        }
+
+        self.on_machine(|machine| machine.quarantine_diverged())?;
+        Err(MachineError(format!(
+            "a merge needs {prerequisite}, which this node has lost, as after a restore of its disk; the replica is rebuilt"
+        )))
+    }
+
     fn on_locked<T>(
         &self,
         mut machine: MachineGuard<'_>,
@@ -319,6 +331,7 @@ impl Applier {
             let Some(prerequisite) = prerequisite else {
                 return Ok(());
             };
+            self.offload(move |hosted| hosted.check_not_lost(prerequisite)).await?;
             let fulfilled = self.hosted.local_replicas.fulfill(prerequisite).await;
             fulfilled.map_err(io::Error::other)?;
         }

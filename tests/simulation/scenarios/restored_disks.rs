@@ -7,6 +7,7 @@ use futures::TryStreamExt;
 use quorate::client::kv::{ScanOptions, WriteOptions};
 use quorate::client::{Admin, Kv};
 use quorate::env::rng::Randomness;
+use quorate::node::changes::merge::MergePlan;
 use quorate::raft::Group;
 use quorate::types::recovery::RecoveryReport;
 use quorate::types::request::ReadKind;
@@ -121,6 +122,36 @@ fn a_replica_with_entries_that_the_group_has_lost_answers_no_read() {
         let is_rebuilt =
             |group: &Group| group.id() == former.group().id() && group.replica() != former.group().replica();
         wait(PATIENCE, || groups(cluster, LEADER).iter().any(is_rebuilt)).await;
+    });
+}
+
+/// The leader of the absorbed shard has ended, so it cannot send the lost entries again.
+#[test]
+fn a_replica_that_has_lost_the_end_of_an_absorbed_shard_is_rebuilt() {
+    simulated(async |cluster| {
+        let (kv, admin) = clients(cluster, &three_shards(cluster).await);
+        lead_all(cluster, &admin).await;
+        let image = cluster.image(RESTORED);
+        kv.put("m".into(), "new".into(), WriteOptions::default()).await.unwrap();
+
+        let [left, right] = ["a", "m"].map(|key| leader_of(cluster, key).1.reader().descriptor());
+        let plan =
+            MergePlan { left: left.id, left_epoch: left.epoch, right: right.id, right_epoch: right.epoch };
+        cluster.opened(LEADER).unwrap().merges.merge(plan).await.unwrap();
+        sleep(FAILOVER_MAX).await;
+
+        kill(cluster, RESTORED);
+        cluster.put_back(RESTORED, image);
+        cluster.start(RESTORED);
+        let merged = || {
+            let replica = cluster.opened(RESTORED)?.registry.shard_of(b"m").ok()?;
+            Some(replica).filter(|replica| replica.group().id() == left.id.group())
+        };
+        wait(PATIENCE, || merged().is_some()).await;
+
+        let get = Get { key: "m".into(), read: ReadKind::Follower };
+        let (found, _) = merged().unwrap().get(get).await.unwrap();
+        assert_eq!(found.unwrap().value, "new");
     });
 }
 

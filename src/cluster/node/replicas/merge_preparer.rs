@@ -22,7 +22,7 @@ use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::{offload, send_blocking};
 use quorate_base::types::ReplicaId;
 use quorate_storage::machine::{MachineError, Prerequisite};
-use quorate_storage::shard::ShardMachine;
+use quorate_storage::shard::{self, ShardMachine};
 
 use crate::node::replicas::manager::ReplicaEvent;
 use crate::node::replicas::opener::ReplicaStores;
@@ -144,6 +144,18 @@ impl LocalReplicas for MergePreparer {
 
     fn fulfill(&self, need: Prerequisite) -> BoxFuture<'static, Result<(), MachineError>> {
         self.this().prepare(need).boxed()
+    }
+
+    fn has_lost(&self, need: Prerequisite) -> Result<bool, MachineError> {
+        let Some(replica) = need.replica else { return Ok(false) };
+        let last = self.stores.wal.log(replica).and_then(|log| log.state().last);
+        if last >= Some(need.position) {
+            return Ok(false);
+        }
+
+        // After a snapshot and a power cut, the state can be ahead of the log.
+        let rows = shard::rows(self.stores.engine.as_ref())?;
+        Ok(!rows.iter().any(|(id, row)| *id == replica && row.applied.position >= Some(need.position)))
     }
 
     fn stop(&self, replicas: Vec<ReplicaId>) -> BoxFuture<'static, ()> {
