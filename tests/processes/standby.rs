@@ -257,6 +257,10 @@ async fn a_planned_promotion_loses_nothing() {
     expect_no_etcd_leader(pair.source.processes.etcd_address(0)).await;
     assert!(run(source, "status --wait 60").await.contains("standby reopen"));
     support::doctor::wait_first(source, "", "cluster_closed", "has been promoted").await;
+    let directory = tempfile::tempdir().unwrap();
+    let (code, error) =
+        try_run(source, &format!("backup create {}", directory.path().display())).await.unwrap_err();
+    assert_eq!(code, 6, "{error}");
     assert!(try_run(source, "standby reopen").await.unwrap_err().1.contains("--force"));
     run(source, "standby reopen --force").await;
     run(source, "put late 1").await;

@@ -9,9 +9,9 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep};
 
 use quorate_api::error::Result;
-use quorate_api::standby_record::Progress;
+use quorate_api::standby_record::{Closure, Progress};
 use quorate_base::types::request::ReadKind;
-use quorate_base::types::standby::{PROGRESS_KEY, SOURCE_SETTING, is_marked};
+use quorate_base::types::standby::{CLOSURE_SETTING, PROGRESS_KEY, SOURCE_SETTING, is_marked};
 use quorate_base::types::{KeyRange, Timestamp};
 use quorate_client::kv::ReadOptions;
 use quorate_client::snapshot::Survey;
@@ -39,6 +39,13 @@ pub const MIXED: &str = "the standby has only a part of a round, so writes of th
 pub async fn source_of(admin: &Admin) -> Option<String> {
     let settings = settings(admin, Some(QUESTION_WAIT)).await.ok().filter(is_marked);
     settings?.remove(SOURCE_SETTING)
+}
+
+/// Whether placement says soon that the cluster is closed, and that its standby has taken over. Needs the level `view`.
+pub async fn is_replaced(admin: &Admin) -> bool {
+    let stored =
+        settings(admin, Some(QUESTION_WAIT)).await.ok().and_then(|mut all| all.remove(CLOSURE_SETTING));
+    stored.is_some_and(|stored| Closure::decode(&stored).is_ok_and(|closure| closure.is_promoted))
 }
 
 /// Whether the cluster is a standby, as far as a caller that may read `range` can find that out soon.

@@ -151,7 +151,7 @@ struct Plan {
     defined: Option<Defined>,
     /// The backup that it continues; `None` for a full copy.
     previous: Option<Backup>,
-    /// The problem of a standby that is far behind, or has only a part of a round.
+    /// The problem of a standby that is far behind or has only a part of a round, or of a source that it has replaced.
     mixed: Option<Outside>,
 }
 
@@ -482,10 +482,10 @@ async fn record_in_cluster(admin: &Admin, at: Timestamp) {
 }
 
 /// In a standby, selects a timestamp at which all writes of its source are whole. Returns the problem if there is none, or if
-/// the standby is far behind.
+/// the standby is far behind or has replaced this cluster.
 async fn move_to_end_of_round(survey: &mut Survey, node: &Node, range: &KeyRange) -> Option<Outside> {
     if !reading::is_standby(&node.kv, &node.admin, range).await {
-        return None;
+        return replaced_source(survey, node, range).await;
     }
 
     let now = survey.at;
@@ -509,6 +509,18 @@ async fn move_to_end_of_round(survey: &mut Survey, node: &Node, range: &KeyRange
         reason,
         may_miss_writes: stale_since.is_some(),
     })
+}
+
+/// The problem of a closed source whose standby has taken over. Its backups must not look current.
+async fn replaced_source(survey: &Survey, node: &Node, range: &KeyRange) -> Option<Outside> {
+    if !reading::is_replaced(&node.admin).await {
+        return None;
+    }
+
+    let KeyRange { start, end } = range.clone();
+    let reason =
+        "the cluster is closed, and its promoted standby has the newer writes; back that one up".to_owned();
+    Some(Outside { start, end, to: survey.at, reason, may_miss_writes: true })
 }
 
 fn notify_of_full_copies(copied: &Copied, context: &Context) {
