@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from quorate.testing import Cluster, ClusterError
-from quorate.v1.kv_pb2 import ScanRequest
+from quorate.v1.kv_pb2 import SCAN_MOMENT_PER_SHARD, ScanRequest
 from quorate.v1.kv_pb2_grpc import KvStub
 
 from .cluster import PATIENCE
@@ -56,7 +56,7 @@ def test_split_and_connect_async_ignore_the_environment(monkeypatch):
             cluster.split(key)
         asyncio.run(write(cluster))
         with grpc.insecure_channel(cluster.endpoints, [("grpc.enable_http_proxy", 0)]) as channel:
-            pages = list(KvStub(channel).Scan(ScanRequest(), timeout=PATIENCE))
+            pages = list(KvStub(channel).Scan(ScanRequest(moment=SCAN_MOMENT_PER_SHARD), timeout=PATIENCE))
     assert [page.resume.start for page in pages] == [b"-\0\xff", b"m", b""]
 
 
