@@ -117,6 +117,8 @@ pub(super) enum Kind {
 
 /// The backup that a command wants.
 pub(super) struct Order {
+    /// The cluster that a run follows. `None`: all endpoints must belong to one.
+    pub(super) cluster: Option<ClusterId>,
     pub(super) range: KeyRange,
     pub(super) kind: Kind,
     /// For each node, per second.
@@ -160,6 +162,7 @@ pub async fn run(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     let store = open_store(&args.place, args.encryption.key_file.as_deref())?;
     store.create().await?;
     let order = Order {
+        cluster: None,
         range: args.prefix.map_or(KeyRange::ALL, |prefix| KeyRange::of_prefix(prefix.as_bytes())),
         kind: if args.incremental { Kind::ChangesOrFull } else { Kind::Full },
         rate: args.rate,
@@ -193,7 +196,7 @@ pub async fn run(args: CreateArgs, context: &Context) -> Result<(), Failure> {
 /// Makes one backup. After a failure, its files are removed as far as the storage allows.
 pub(super) async fn create(store: &Store, order: &Order, context: &Context) -> Result<Created, Failure> {
     let started = Instant::now();
-    let (cluster, nodes) = nodes(context).await?;
+    let (cluster, nodes) = nodes(order.cluster, context).await?;
     let admin = nodes[0].admin.clone();
     let (plan, survey) = plan(order, store, cluster.to_string(), &nodes[0], context).await?;
     let (name, mark, path) = (plan.name.clone(), plan.path(running::MARK), plan.path(MANIFEST));
@@ -593,9 +596,14 @@ fn unfinished(error: Error) -> Failure {
 }
 
 /// The cluster, and clients that begin at each node that answers.
-async fn nodes(context: &Context) -> Result<(ClusterId, Vec<Node>), Failure> {
-    let status = context.admin()?.cluster_with_retries(STATUS_WAIT).await?;
+async fn nodes(wanted: Option<ClusterId>, context: &Context) -> Result<(ClusterId, Vec<Node>), Failure> {
     let given = context.endpoints();
+    let admin = match wanted {
+        Some(cluster) => context.clients_of(cluster, given.clone())?.1,
+        None => context.admin()?,
+    };
+
+    let status = admin.cluster_with_retries(STATUS_WAIT).await?;
     let cluster = status.nodes.values().next().expect("the status has at least one node").cluster;
     let nodes = status.nodes.values().map(|node| {
         let address = node.member.client_address.clone();

@@ -151,6 +151,7 @@ impl<'a> Steps<'a> {
 
     async fn back_up(&self, seen: &Seen, kind: Kind, must_be_complete: bool) -> Result<BackupEnd, Failure> {
         let order = Order {
+            cluster: Some(seen.stock.cluster),
             range: KeyRange::ALL,
             kind,
             rate: self.args.rate,
