@@ -17,6 +17,7 @@ pub mod request;
 pub mod request_sample;
 pub mod read;
 pub mod transaction;
+pub mod cost;
 pub mod rule;
 pub mod read_replicas;
 pub mod node;
