@@ -291,6 +291,11 @@ pub trait Engine: Send + Sync + 'static {
         false
     }
 
+    /// Whether large writes should wait until [`Engine::work_off`] has done more. Does not block.
+    fn is_behind(&self) -> bool {
+        false
+    }
+
     /// Does a part of the work that earlier writes deferred, and returns how much is left. The node calls
     /// this function repeatedly.
     fn work_off(&self) -> Result<Backlog, EngineError> {

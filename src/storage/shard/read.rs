@@ -226,6 +226,11 @@ impl ShardReader {
         &self.slots
     }
 
+    /// See [`Engine::is_behind`]. Does not block.
+    pub fn is_engine_behind(&self) -> bool {
+        self.engine.is_behind()
+    }
+
     /// The latest published row.
     pub fn row(&self) -> Arc<Row> {
         self.row.read().expect("no holder of the lock panics").clone()

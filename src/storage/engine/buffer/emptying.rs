@@ -14,9 +14,9 @@ use crate::engine::buffer::ended::KeptFile;
 use crate::engine::buffer::file::{ReadError, Written};
 use crate::engine::buffer::filter::KeyHash;
 use crate::engine::buffer::insertion::{
-    EmptyingProgress, INSERTED_AT_ONCE, Insertion, excess, has_many_ended,
+    EmptyingProgress, INSERTED_AT_ONCE, INSERTED_BYTES_AT_ONCE, Insertion, excess, has_many_ended,
 };
-use crate::engine::buffer::layer::{Changes, Layer, Range};
+use crate::engine::buffer::layer::{Changes, Layer, Range, memory_of};
 use crate::engine::buffer::opening::record;
 use crate::engine::buffer::{BufferedEngine, Layers, file};
 use crate::engine::{Batch, Change, Engine, EngineError, IsNeeded};
@@ -26,12 +26,11 @@ use crate::engine::{Batch, Change, Engine, EngineError, IsNeeded};
 const LAYERS_GATHERED: usize = 4;
 /// How many ended versions go into the engine below at once. Other calls may have to wait that long.
 const ENDED_AT_ONCE: usize = 256;
-/// Changes that a long batch inserts for each of its own, while the buffer is half full.
-const LONG_BATCH_PACE: usize = 2;
-/// The same for short batches, in the last quarter of the buffer. It must last for the insertion of the other three.
-const SHORT_BATCH_PACE: usize = 4;
-/// A batch with few changes is long too if its values have this size, as in a chunk of a snapshot.
-const LONG_BATCH_BYTES: usize = 48 * 1024;
+/// Changes that a batch inserts for each of its own while the buffer is nearly full. The last eighth must last for the
+/// insertion of the other seven.
+const PACE: usize = 8;
+/// A value counts as one more change for each so many bytes, as in a portion.
+const CHANGE_VALUE_BYTES: usize = INSERTED_BYTES_AT_ONCE / INSERTED_AT_ONCE;
 /// The keys that one thread reads before their insertion.
 const KEYS_PER_READER: usize = 8;
 /// A key list with less than this part of a layer's size is not worth a file.
@@ -116,6 +115,7 @@ impl BufferedEngine {
 
         let merged = Arc::clone(&self.layers().merged);
         let portion = current.next(&merged);
+        let moved_bytes = portion.merged.iter().chain(&portion.inserted.changes).map(memory_of).sum();
         if let Insertion::Frozen { first, .. } = current {
             merged.add(portion.merged.into_iter().map(|change| (change, *first)));
         }
@@ -125,8 +125,10 @@ impl BufferedEngine {
         let written = self.below.write_each(portion.inserted);
         written.map_err(|error| self.poison("insert changes of the buffer", error))?;
 
+        self.moved_bytes.fetch_add(moved_bytes, Ordering::Relaxed);
         if portion.is_last {
             self.complete(current)?;
+            self.moved_bytes.store(0, Ordering::Relaxed);
             *insertion = None;
         }
         Ok(true)
@@ -333,33 +335,27 @@ impl BufferedEngine {
             || self.durable_bytes(&layers) >= self.layer_bytes()
     }
 
-    /// While the buffer is half full, a long batch inserts more changes than it adds. Memory is freed only at the end of an
-    /// insertion, so a full buffer would stop all writes for many seconds.
+    /// While the buffer is nearly full, a batch inserts more changes than it adds. Memory is freed only at the end of an
+    /// insertion, so a full buffer would stop all writes for many seconds. A leader's large writes wait before that
+    /// ([`Engine::is_behind`]), but those of a follower or a snapshot do not.
     pub(super) fn keep_pace(&self, batch: &Batch) -> Result<(), EngineError> {
-        let bytes: usize = batch.changes.iter().filter_map(|(_, value)| value.as_ref()).map(Vec::len).sum();
-        let portions = match batch.changes.len() * LONG_BATCH_PACE / INSERTED_AT_ONCE {
-            0 if bytes >= LONG_BATCH_BYTES => 1,
-            0 => self.portions_of_short_batch(batch),
-            portions => portions,
-        };
+        let is_nearly_full = || self.layers().bytes() >= self.options.bytes - self.layer_bytes() / 2;
+        if !is_nearly_full() {
+            return Ok(());
+        }
 
-        for _ in 0..portions {
-            if self.layers().bytes() < self.options.bytes / 2 || !self.insert_some(self.extent())? {
+        // Short batches share a portion.
+        let value_bytes: usize =
+            batch.changes.iter().filter_map(|(_, value)| value.as_ref()).map(Vec::len).sum();
+        let owed = (batch.changes.len() + value_bytes / CHANGE_VALUE_BYTES) * PACE;
+        let earlier = self.paced_changes.fetch_add(owed, Ordering::Relaxed) % INSERTED_AT_ONCE;
+
+        for _ in 0..(earlier + owed) / INSERTED_AT_ONCE {
+            if !is_nearly_full() || !self.insert_some(self.extent())? {
                 break;
             }
         }
         Ok(())
-    }
-
-    /// Short batches share a portion. They begin later than long ones, because clients wait for them.
-    fn portions_of_short_batch(&self, batch: &Batch) -> usize {
-        if self.layers().bytes() < self.options.bytes - self.layer_bytes() {
-            return 0;
-        }
-
-        let owed = batch.changes.len() * SHORT_BATCH_PACE;
-        let earlier = self.paced_changes.fetch_add(owed, Ordering::Relaxed) % INSERTED_AT_ONCE;
-        (earlier + owed) / INSERTED_AT_ONCE
     }
 
     /// Inserts layers until the buffer is below its limit.

@@ -4,7 +4,7 @@ use quorate_base::codec::ordered::OrderedError;
 use quorate_base::codec::{layout, ordered};
 
 use crate::engine::buffer::file::Written;
-use crate::engine::buffer::layer::{Changes, Layer};
+use crate::engine::buffer::layer::{Changes, Layer, memory_of};
 use crate::engine::{Batch, Change};
 
 /// Limits of the files that are kept for the merged layer. A start reads all of them, and the manifest has
@@ -13,6 +13,8 @@ const MERGED_FILES_MAX: usize = 128;
 const MERGED_FILE_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// How many changes are inserted at once. Other calls may have to wait that long.
 pub(super) const INSERTED_AT_ONCE: usize = 256;
+/// The same for their memory.
+pub(super) const INSERTED_BYTES_AT_ONCE: usize = 512 * 1024;
 /// How many changes one step examines. Those that are not inserted take much less time.
 const EMPTIED_AT_ONCE: usize = 4_096;
 /// Files are kept only if ended versions make up at least `1 / ENDED_PART` of their bytes. Otherwise an import
@@ -74,14 +76,18 @@ impl Insertion {
 
 fn next_portion(changes: &mut Changes, is_load: bool) -> Portion {
     let mut portion = Portion::default();
+    let mut inserted_bytes = 0;
     for _ in 0..EMPTIED_AT_ONCE {
-        if portion.inserted.changes.len() == INSERTED_AT_ONCE {
+        if portion.inserted.changes.len() == INSERTED_AT_ONCE || inserted_bytes >= INSERTED_BYTES_AT_ONCE {
             return portion;
         }
 
         match changes.next() {
             Some(change) if !is_load && layout::is_changing(&change.0) => portion.merged.push(change),
-            Some(change) => portion.inserted.changes.push(change),
+            Some(change) => {
+                inserted_bytes += memory_of(&change);
+                portion.inserted.changes.push(change);
+            }
             None => {
                 portion.is_last = true;
                 return portion;

@@ -42,6 +42,11 @@ fn copy((key, stored): Entry<'_>) -> Change {
     (key.to_vec(), stored.value.clone())
 }
 
+/// The memory that a change takes in a layer.
+pub(super) fn memory_of((key, value): &Change) -> usize {
+    key.len() + value.as_ref().map_or(0, Vec::len) + CHANGE_BYTES
+}
+
 /// A layer of changes.
 pub(super) struct Layer {
     /// The number of the layer and of its file.

@@ -152,7 +152,9 @@ pub struct BufferedEngine {
     /// The number of the last layer with a complete file.
     durable: AtomicU64,
     insertion: Mutex<Option<Insertion>>,
-    /// Counts the changes that short batches have to insert.
+    /// The memory of the changes that the present insertion has moved. It is freed only at the end.
+    moved_bytes: AtomicUsize,
+    /// Counts the changes that batches have to insert.
     paced_changes: AtomicUsize,
     reserve: Reserve,
     scratch: Arc<Scratch>,
@@ -238,6 +240,7 @@ impl BufferedEngine {
             manifest: Mutex::new(manifest),
             durable: AtomicU64::new(durable),
             insertion: Mutex::default(),
+            moved_bytes: AtomicUsize::new(0),
             paced_changes: AtomicUsize::new(0),
             reserve,
             scratch,
@@ -520,6 +523,13 @@ impl Engine for BufferedEngine {
 
     fn defers_work(&self) -> bool {
         true
+    }
+
+    /// From a half full buffer on, large writes may add half of what an insertion has moved. So they continue steadily
+    /// while it runs, and leave the last quarter of the buffer to small writes.
+    fn is_behind(&self) -> bool {
+        let allowed = (self.moved_bytes.load(Ordering::Relaxed) / 2).min(self.layer_bytes());
+        self.layers().bytes() >= self.options.bytes / 2 + allowed
     }
 
     fn work_off(&self) -> Result<Backlog, EngineError> {

@@ -75,3 +75,25 @@ fn short_batches_do_not_fill_the_buffer() {
         assert!(buffer.layers().bytes() < options.bytes, "full after {number} batches");
     }
 }
+
+/// A wait for the end of an insertion would outlast the deadlines of large writes.
+#[test]
+fn large_writes_that_wait_while_the_engine_is_behind_never_wait_long_and_insert_nothing() {
+    let directory = tempfile::tempdir().unwrap();
+    let options = Options { bytes: 8 * 1024 * 1024, ..Options::default() };
+    let below = Arc::new(MemoryEngine::new());
+    let buffer = BufferedEngine::open(below, Arc::new(DiskFiles), directory.path(), &options).unwrap();
+
+    let mut longest_wait = 0;
+    for round in 0..400_u32 {
+        let wait = (0..).take_while(|_| buffer.is_behind() && buffer.work_off().is_ok()).count();
+        longest_wait = longest_wait.max(wait);
+
+        let mut batch = Batch::default();
+        (0..250).for_each(|key| batch.put([&[0x20, key], &round.to_be_bytes()[..]].concat(), vec![0; 100]));
+        buffer.write(batch).unwrap();
+    }
+
+    assert!((1..=4).contains(&longest_wait), "a write has waited for {longest_wait} portions");
+    assert_eq!(buffer.paced_changes.load(Ordering::Relaxed), 0);
+}
