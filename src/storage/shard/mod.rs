@@ -12,6 +12,7 @@
 //! | [`split`], [`merge`] | compute the rows after a split or a merge |
 //! | [`transaction`] | decisions about writes to several shards |
 //! | [`read`], [`measure`] | read and measure a replica while entries are applied |
+//! | [`footprint`] | tells which keys an entry touches, before it is applied |
 //! | `slow_disk` | tells which reads would wait for a slow disk |
 //! | [`recent`], [`watch`], [`interests`] | find the next versions of some keys, and who waits for them |
 //! | `changes`, [`catch_up`], `timeline`, [`change_limits`] | read the versions of a span of time, and sort them for late watches |
@@ -50,6 +51,7 @@ pub mod apply_write;
 pub mod apply_ranges;
 pub mod apply_transaction;
 pub mod apply_merge;
+pub mod footprint;
 pub mod read;
 mod slow_disk;
 mod changes;
