@@ -9,6 +9,10 @@ use std::time::Duration;
 pub const LATE_FROM: Duration = Duration::from_millis(500);
 /// An older measurement says nothing about the present.
 pub const DELAY_VALID_FOR: Duration = Duration::from_secs(10);
+/// Waiting so long for an entry costs a read much more than a look at its keys.
+const SLOW_FROM: Duration = Duration::from_millis(2);
+/// How long after such an entry further ones are expected.
+const SLOW_FOR: Duration = Duration::from_secs(1);
 
 /// The delay of a replica at one moment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -41,6 +45,7 @@ pub(super) struct ApplyTimer {
     newest: Commit,
     timed: Option<Commit>,
     last: EndedWait,
+    slow_until: Duration,
 }
 
 impl ApplyTimer {
@@ -65,6 +70,14 @@ impl ApplyTimer {
         let late_for = if length >= LATE_FROM { self.delay(now).late_for } else { Duration::ZERO };
         self.last = EndedWait { length, end: now, late_for };
         self.timed = Some(self.newest).filter(|newest| newest.index > index);
+        if length >= SLOW_FROM {
+            self.slow_until = now + SLOW_FOR;
+        }
+    }
+
+    /// Whether an entry waits, or has recently waited, much longer than a read takes.
+    pub(super) fn is_slow(&self, now: Duration) -> bool {
+        now < self.slow_until || self.timed.is_some_and(|timed| now >= timed.learned + SLOW_FROM)
     }
 
     /// Whether a committed entry is not applied yet.

@@ -10,6 +10,8 @@ use tokio::time::{Instant, timeout};
 
 use quorate_api::wire::request::AppendRequest;
 use quorate_base::env::sync::Locked;
+use quorate_base::types::Position;
+use quorate_base::types::log::LogEntry;
 
 use crate::raft::Group;
 use crate::raft::apply_delay::{ApplyDelay, ApplyTimer};
@@ -52,6 +54,24 @@ impl Group {
     pub fn apply_delay(&self) -> ApplyDelay {
         let backlog = &self.inner.hosted.backlog;
         backlog.timer.locked().delay(backlog.opened.elapsed())
+    }
+
+    /// Whether a read would probably wait long for the entries that are not applied.
+    pub fn applies_slowly(&self) -> bool {
+        let backlog = &self.inner.hosted.backlog;
+        backlog.timer.locked().is_slow(backlog.opened.elapsed())
+    }
+
+    /// An entry of the log, unless it would have to be read from the disk. It may not be committed.
+    pub fn entry_in_memory(&self, index: u64) -> Option<LogEntry> {
+        let log = self.inner.store.log();
+        let range = index..index + 1;
+        if log.is_cached(&range) { log.read(range, usize::MAX).ok()?.pop() } else { None }
+    }
+
+    /// Returns when the log has an entry with the index of `position`, or has failed. Cancel-safe.
+    pub async fn wait_logged(&self, position: Position) {
+        let _ = self.inner.store.log().synced(position.index).await;
     }
 
     /// The time that this replica has spent applying since the last call, including its reads from the disk.

@@ -71,6 +71,8 @@ pub struct Options {
     pub bytes_kept: u64,
     /// The additional time that applying each entry takes. Only simulations change it.
     pub apply_delay_ms: Arc<AtomicU64>,
+    /// The same for each full KiB of an entry.
+    pub kib_apply_ms: u64,
 }
 
 impl Default for Options {
@@ -84,6 +86,7 @@ impl Default for Options {
             entries_kept: 10_000,
             bytes_kept: 64 << 20,
             apply_delay_ms: Arc::default(),
+            kib_apply_ms: 0,
         }
     }
 }

@@ -192,7 +192,7 @@ impl Group {
             opening.fail,
             opening.local_replicas,
             opening.apply_threads,
-            Arc::clone(&opening.options.apply_delay_ms),
+            &opening.options,
         );
         let network = Network {
             group: opening.group,

@@ -30,7 +30,7 @@ use quorate_storage::machine::{
 use quorate_storage::wal::ReplicaLog;
 
 use crate::raft::backlog::Backlog;
-use crate::raft::config::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::raft::config::{LogId, Options, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::raft::convert;
 use crate::raft::last_change::LastChange;
 use crate::raft::local_replicas::LocalReplicas;
@@ -78,8 +78,9 @@ pub(super) struct HostedMachine {
     threads: Arc<ApplyThreads>,
     pub(super) last_change: LastChange,
     pub(super) backlog: Arc<Backlog>,
-    /// See [`Options::apply_delay_ms`](crate::raft::Options::apply_delay_ms).
+    /// See [`Options::apply_delay_ms`].
     delay_ms: Arc<AtomicU64>,
+    kib_delay_ms: u64,
 }
 
 impl HostedMachine {
@@ -89,7 +90,7 @@ impl HostedMachine {
         fail: Fail,
         local_replicas: Arc<dyn LocalReplicas>,
         threads: Arc<ApplyThreads>,
-        delay_ms: Arc<AtomicU64>,
+        options: &Options,
     ) -> Arc<HostedMachine> {
         let applied = machine.applied();
         Arc::new(HostedMachine {
@@ -97,7 +98,8 @@ impl HostedMachine {
             early_reads: machine.early_reads(),
             applied: watch::Sender::new(applied.position),
             backlog: Arc::new(Backlog::new(applied.position.map_or(0, |position| position.index))),
-            delay_ms,
+            delay_ms: Arc::clone(&options.apply_delay_ms),
+            kib_delay_ms: options.kib_apply_ms,
             // The node flushes its engine before it opens a group.
             checkpointed: Mutex::new(applied),
             machine: Mutex::new(machine),
@@ -241,6 +243,11 @@ impl HostedMachine {
         Ok(())
     }
 
+    fn simulated_delay_ms(&self, entry: &LogEntry) -> u64 {
+        let kib = entry.payload.bytes().len() as u64 / 1024;
+        self.delay_ms.load(Ordering::Relaxed) + kib * self.kib_delay_ms
+    }
+
     fn publish(&self, position: Option<Position>) {
         self.backlog.record_applied(position.map_or(0, |position| position.index));
         self.applied.send_if_modified(|applied| std::mem::replace(applied, position) != position);
@@ -320,9 +327,9 @@ impl Applier {
         self.hosted.backlog.record_work(began.elapsed());
         self.log.synced(last.index).await?;
 
-        let delay_ms = self.hosted.delay_ms.load(Ordering::Relaxed);
+        let delay_ms: u64 = batch.entries.iter().map(|entry| self.hosted.simulated_delay_ms(entry)).sum();
         if delay_ms > 0 {
-            sleep(Duration::from_millis(delay_ms * batch.entries.len() as u64)).await;
+            sleep(Duration::from_millis(delay_ms)).await;
         }
 
         loop {

@@ -9,6 +9,7 @@ use quorate_base::types::log::LogEntry;
 use quorate_storage::machine::{MachineError, StateMachine};
 use quorate_storage::wal::ReplicaLog;
 
+use crate::raft::config::Options;
 use crate::raft::group::Group;
 use crate::raft::local_replicas::LocalReplicas;
 use crate::raft::state_machine::{Fail, Flush, HostedMachine};
@@ -31,7 +32,8 @@ impl StoppedReplica {
         (flush, fail): (Flush, Fail),
         local_replicas: Arc<dyn LocalReplicas>,
     ) -> StoppedReplica {
-        let hosted = HostedMachine::new(machine, flush, fail, local_replicas, Arc::default(), Arc::default());
+        let hosted =
+            HostedMachine::new(machine, flush, fail, local_replicas, Arc::default(), &Options::default());
         StoppedReplica { hosted, log }
     }
 

@@ -22,6 +22,7 @@ use quorate_base::env::tasks::{TaskResult, offload};
 use quorate_base::types::request::{KeyCondition, Mutation, WriteAnswer, WriteKind};
 use quorate_base::types::{KeyRange, Timestamp};
 use quorate_cluster::node::replicas::replica::Replica;
+use quorate_cluster::node::replicas::writes::Turn;
 use quorate_cluster::raft::Leadership;
 
 use crate::etcd::keys::StoredKeys;
@@ -180,7 +181,7 @@ impl Writer {
         operations: Vec<Mutation>,
     ) -> Result<Timestamp> {
         let kind = WriteKind::Keys { conditions, operations };
-        match replica.write(&self.keys.stored_write(kind)?, None, None).await?.0 {
+        match replica.write(&self.keys.stored_write(kind)?, None, Turn::InOrder).await?.0 {
             WriteAnswer::Done { version, .. } => Ok(version),
             failed @ WriteAnswer::ConditionFailed { .. } => {
                 Err(self.keys.unavailable(format!("another node writes: {failed:?}")))

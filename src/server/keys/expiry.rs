@@ -1,6 +1,7 @@
 //! Deletes the keys whose time to live is over, in the shards that this node leads. [`quorate_storage::shard::expiry`] has the rules.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
@@ -22,6 +23,7 @@ use quorate_base::telemetry::metrics;
 use quorate_base::types::request::{KeyCondition, Mutation, Write, WriteAnswer, WriteKind};
 use quorate_base::types::{Key, KeyRange, ReplicaId, RequestId, Timestamp};
 use quorate_cluster::node::replicas::replica::Replica;
+use quorate_cluster::node::replicas::writes::Turn;
 use quorate_storage::shard::Row;
 use quorate_storage::shard::ages::{Look, NodeAges, Service};
 use quorate_storage::shard::expiry::{Age, Expiries};
@@ -36,7 +38,9 @@ const TICK: Duration = Duration::from_millis(500);
 const COUNTED_MAX: Duration = Duration::from_secs(1);
 /// Time counts if a majority has answered within this time.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
-/// The keys of a shard that are deleted at once. With more, other writes and the next round would wait long behind them.
+/// If keys that could be deleted are this late, large writes with a time to live wait.
+const LATE_FROM: Duration = Duration::from_secs(2);
+/// The keys of a shard that are deleted at once. With more, a lock in the next round would wait long behind them.
 const ROUND_BYTES_MAX: usize = 8_000 * KEY_BYTES_MIN;
 /// A shorter key counts as so many bytes.
 const KEY_BYTES_MIN: usize = 64;
@@ -185,7 +189,37 @@ impl ShardCount {
             self.expiries.keep_only(&range);
             self.range = range;
         }
+
+        let is_stuck = self.replica.stuck_keys();
+        self.replica.set_expiry_late(self.expiries.overdue(|key| !is_stuck(key)) > LATE_FROM);
+        self.overdue_ms.store(self.expiries.overdue(|_| true).as_millis() as u64, Relaxed);
         Ok(added)
+    }
+
+    /// Deletes one round of keys, and goes on counting meanwhile. Returns the counted bytes of those whose version is gone.
+    async fn delete_round(&mut self, host: &Host, seen: &mut Option<u64>) -> Result<usize> {
+        *seen = Some(self.look(*seen).await?);
+
+        // Keys that cannot be deleted yet would fill every round.
+        let is_stuck = self.replica.stuck_keys();
+        let due = take_round(self.expiries.due().filter(|(key, _)| !is_stuck(key)));
+        let replica = self.replica.clone();
+        let mut deleting = pin!(delete_due(host, &replica, due));
+        let gone = loop {
+            match timeout(TICK, &mut deleting).await {
+                Ok(gone) => break gone,
+                Err(_) => *seen = Some(self.look(*seen).await?),
+            }
+        };
+
+        gone.iter().for_each(|(key, version)| self.expiries.forget(key, *version));
+        Ok(gone.iter().map(|(key, _)| counted_bytes(key)).sum())
+    }
+}
+
+impl Drop for ShardCount {
+    fn drop(&mut self) {
+        self.replica.set_expiry_late(false);
     }
 }
 
@@ -193,11 +227,7 @@ impl ShardCount {
 async fn expire(node: HostCell, mut count: ShardCount, mut seen: Option<u64>) -> u64 {
     let replica = count.replica.clone();
     loop {
-        let deleted = async {
-            seen = Some(count.look(seen).await?);
-            count.overdue_ms.store(count.expiries.overdue().as_millis() as u64, Relaxed);
-            delete_due(node.get()?, &replica, &mut count.expiries).await
-        };
+        let deleted = async { count.delete_round(node.get()?, &mut seen).await };
         match (deleted.await, seen) {
             (Ok(_), Some(seen)) if count.expiries.is_empty() => return seen,
             (Ok(deleted_bytes), _) if deleted_bytes > ROUND_BYTES_MAX / 2 => continue,
@@ -237,14 +267,8 @@ async fn new_versions(
     Ok((all.into_iter().map(with_age).collect(), added))
 }
 
-/// Returns the counted bytes of the keys whose version is gone.
-async fn delete_due(host: &Host, replica: &Replica, expiries: &mut Expiries) -> Result<usize> {
-    // Keys that cannot be deleted yet would fill every round.
-    let is_stuck = replica.stuck_keys();
-    let mut due = take_round(expiries.due().filter(|(key, _)| !is_stuck(key)));
-    if due.is_empty() {
-        return Ok(0);
-    }
+/// Returns the versions that are gone.
+async fn delete_due(host: &Host, replica: &Replica, mut due: Vec<DueKey>) -> Vec<DueKey> {
     // The engine is faster with neighbors.
     due.sort_unstable();
 
@@ -252,8 +276,7 @@ async fn delete_due(host: &Host, replica: &Replica, expiries: &mut Expiries) -> 
     let must_read = due.len() < WRITE_KEYS_MAX;
     let writes = into_writes(&replica.reader().row(), due);
     let gone = join_all(writes.into_iter().map(|keys| delete_all(host, replica, keys, must_read))).await;
-    gone.iter().flatten().for_each(|key| expiries.forget(key));
-    Ok(gone.iter().flatten().map(counted_bytes).sum())
+    gone.into_iter().flatten().collect()
 }
 
 /// A key, and the version whose time is over.
@@ -282,8 +305,13 @@ fn into_writes(row: &Row, due: Vec<DueKey>) -> Vec<Vec<DueKey>> {
     free.chunks(keys_per_write).chain(with_intent.chunks(1)).map(<[DueKey]>::to_vec).collect()
 }
 
-/// Deletes keys with one write, and goes on without those that have got another version. Returns the keys whose version is gone.
-async fn delete_all(host: &Host, replica: &Replica, mut keys: Vec<DueKey>, mut must_read: bool) -> Vec<Key> {
+/// Deletes keys with one write, and goes on without those that have got another version. Returns the versions that are gone.
+async fn delete_all(
+    host: &Host,
+    replica: &Replica,
+    mut keys: Vec<DueKey>,
+    mut must_read: bool,
+) -> Vec<DueKey> {
     let mut gone = Vec::new();
     let deleted = async {
         loop {
@@ -291,7 +319,7 @@ async fn delete_all(host: &Host, replica: &Replica, mut keys: Vec<DueKey>, mut m
                 gone.extend(take_replaced(replica, &mut keys).await?);
             }
             if keys.is_empty() || matches!(delete(host, replica, &keys).await?, WriteAnswer::Done { .. }) {
-                gone.extend(keys.into_iter().map(|(key, _)| key));
+                gone.extend(keys);
                 return Ok::<(), Error>(());
             }
             must_read = true;
@@ -305,14 +333,14 @@ async fn delete_all(host: &Host, replica: &Replica, mut keys: Vec<DueKey>, mut m
 }
 
 /// Removes the keys that no longer have their version, and returns them.
-async fn take_replaced(replica: &Replica, keys: &mut Vec<DueKey>) -> Result<Vec<Key>> {
+async fn take_replaced(replica: &Replica, keys: &mut Vec<DueKey>) -> Result<Vec<DueKey>> {
     let reader = replica.reader().clone();
     let asked = keys.clone();
     let read = move || {
         asked.iter().map(|(key, version)| reader.is_current(key, *version)).collect::<Result<Vec<bool>, _>>()
     };
     let mut are_current = offload(read).await.map_err(|error| Error::Internal(error.0))?.into_iter();
-    Ok(keys.extract_if(.., |_| are_current.next() == Some(false)).map(|(key, _)| key).collect())
+    Ok(keys.extract_if(.., |_| are_current.next() == Some(false)).collect())
 }
 
 async fn delete(host: &Host, replica: &Replica, keys: &[DueKey]) -> Result<WriteAnswer> {
@@ -324,7 +352,7 @@ async fn delete(host: &Host, replica: &Replica, keys: &[DueKey]) -> Result<Write
     let write = Write { id, kind: WriteKind::Keys { conditions, operations } };
 
     host.check_space(replica, &write)?;
-    Ok(replica.write(&write, None, None).await?.0)
+    Ok(replica.write(&write, None, Turn::Urgent).await?.0)
 }
 
 #[cfg(test)]

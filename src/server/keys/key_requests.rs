@@ -27,6 +27,7 @@ use quorate_base::env::rng::Randomness;
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::{maybe_preempt, offload};
 use quorate_base::injected::is_injected;
+use quorate_base::types::keyspace::is_inside_whole;
 use quorate_base::types::node::DiskSpace;
 use quorate_base::types::report::BOUND_FEATURE_LEVEL;
 use quorate_base::types::request::{ReadKind, Write, WriteAnswer};
@@ -36,6 +37,7 @@ use quorate_client::batch_read::BatchRead;
 use quorate_cluster::node::replicas::key_waits::HOLD_MAX;
 use quorate_cluster::node::replicas::replica::Replica;
 use quorate_cluster::node::replicas::reservations::Claim;
+use quorate_cluster::node::replicas::writes::Turn;
 use quorate_storage::shard::repetition;
 
 use crate::access::rights::AuthorizedRequest;
@@ -334,10 +336,10 @@ async fn answer_here(
 
             let applied = replica.reader().last_timestamp();
             let (answer, answered) = match transactions::extent(replica, write) {
-                Extent::OneShard(bounds) => replica.write(write, bounds, Some(until)).await?,
+                Extent::OneShard(bounds) => replica.write(write, bounds, turn_of(write, until)).await?,
                 Extent::SeveralShards => host.transactions.write(write.clone(), until).await?,
                 // The shard with the first key may know the result of an earlier attempt.
-                Extent::Refused => replica.write(write, None, Some(until)).await?,
+                Extent::Refused => replica.write(write, None, turn_of(write, until)).await?,
             };
             if let Some(claim) = &claim {
                 replica.end_unnamed_delays(claim);
@@ -373,6 +375,12 @@ async fn answer_here(
             Ok(KeyResponse::BeginHistory(Box::new(shard)))
         }
     }
+}
+
+/// The writer of an etcd keyspace sends many writes at once, each on condition that the one before was applied.
+fn turn_of(write: &Write, until: Instant) -> Turn {
+    let is_of_etcd_writer = write.conditions().next().is_some_and(|(_, it)| is_inside_whole(it.key()));
+    if is_of_etcd_writer { Turn::InOrder } else { Turn::Until(until) }
 }
 
 async fn read_batch(replica: &Replica, get: &BatchGet) -> Result<KeyResponse> {

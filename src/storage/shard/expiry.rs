@@ -102,21 +102,27 @@ impl Expiries {
         })
     }
 
-    /// How long ago the time of the earliest key was over.
-    pub fn overdue(&self) -> Duration {
-        let earliest = self.queues.values().filter_map(BTreeSet::first).map(|(end, _)| *end).min();
-        earliest.map_or(Duration::ZERO, |end| self.counted.saturating_sub(end))
+    /// How long ago the time of the earliest of these keys was over.
+    pub fn overdue(&self, counts: impl Fn(&Key) -> bool) -> Duration {
+        let firsts = self.queues.values().filter_map(|queue| queue.iter().find(|(_, key)| counts(key)));
+        firsts.map(|(end, _)| *end).min().map_or(Duration::ZERO, |end| self.counted.saturating_sub(end))
     }
 
-    /// Forgets a key, because its version is gone.
-    pub fn forget(&mut self, key: &Key) {
+    /// Forgets a version that is gone. A later one of its key stays.
+    pub fn forget(&mut self, key: &Key, version: Timestamp) {
+        if self.keys.get(key).is_some_and(|known| known.version == version) {
+            self.remove(key);
+        }
+    }
+
+    fn remove(&mut self, key: &Key) {
         if let Some(Expiry { end, queue, .. }) = self.keys.remove(key) {
             self.queues.entry(queue).or_default().remove(&(end, key.clone()));
         }
     }
 
     fn set(&mut self, key: Key, expiry: Expiry) {
-        self.forget(&key);
+        self.remove(&key);
         self.keys.insert(key.clone(), expiry);
         self.queues.entry(expiry.queue).or_default().insert((expiry.end, key));
     }
@@ -185,7 +191,8 @@ mod tests {
         begin(&mut expiries, ("lock", 3), 10, 0);
         begin(&mut expiries, ("other", 2), 10, 9);
         assert_eq!(due_after(&mut expiries, 1), "other@2");
-        expiries.forget(&"other".into());
+        expiries.forget(&"other".into(), Timestamp(2));
+        expiries.forget(&"lock".into(), Timestamp(1));
         assert_eq!(due_after(&mut expiries, 8), "");
         assert_eq!(due_after(&mut expiries, 1), "lock@3");
     }
@@ -223,6 +230,6 @@ mod tests {
         expiries.advance(Duration::from_secs(6));
         begin(&mut expiries, ("lock", 2), 5, 0);
         assert_eq!(due_after(&mut expiries, 5), "a@1 lock@2 x@1 b@1 y@1 c@1 z@1");
-        assert_eq!(expiries.overdue().as_secs(), 10);
+        assert_eq!(expiries.overdue(|_| true).as_secs(), 10);
     }
 }

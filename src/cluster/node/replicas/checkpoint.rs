@@ -205,6 +205,7 @@ mod tests {
     use super::*;
     use crate::node::replicas::opener::tests::{REPLICA, first_origin, first_shard, opener};
     use crate::node::replicas::replica::Replica;
+    use crate::node::replicas::writes::Turn;
     use quorate_base::env::clock::Clock;
     use quorate_base::env::tasks::TaskSet;
     use quorate_base::types::request::{Mutation, Write, WriteKind};
@@ -252,7 +253,7 @@ mod tests {
         let operations = vec![Mutation::Delete { key: Key::from_static(b"k") }];
         let kind = WriteKind::Keys { conditions: Vec::new(), operations };
         let write = Write { id, kind };
-        while replica.write(&write, None, None).await.is_err() {
+        while replica.write(&write, None, Turn::InOrder).await.is_err() {
             yield_now().await;
         }
     }

@@ -26,6 +26,8 @@ const KEPT_FRESH: Duration = Duration::from_secs(600);
 const AGE_CHECK: Duration = Duration::from_millis(500);
 /// How long a read waits for a follower to catch up.
 const LAG_MAX: Duration = Duration::from_secs(1);
+/// The same for a voter that applies slowly. The leader has little to apply, since large writes wait before its log.
+const BUSY_LAG_MAX: Duration = Duration::from_millis(50);
 
 impl Replica {
     /// Returns when the replica has every write that was acknowledged `bound` ago. Cancel-safe.
@@ -66,8 +68,7 @@ impl Replica {
 
     /// Whether this is a follower that has not applied the position of an earlier read yet.
     pub fn is_lagging(&self) -> bool {
-        let is_missing = |overdue: Position| *self.group().applied().borrow() < Some(overdue);
-        self.confirmed().overdue.is_some_and(is_missing) && !self.leads()
+        self.confirmed().overdue.is_some_and(|overdue| !self.has_applied(overdue)) && !self.leads()
     }
 
     /// Waits until a follower has applied a read position. Cancel-safe.
@@ -75,7 +76,9 @@ impl Replica {
     /// # Errors
     /// `NotLeader` with the leader if that takes too long.
     pub(super) async fn wait_unless_lagging(&self, position: Position) -> Result<()> {
-        timeout(LAG_MAX, self.group().wait_applied(position)).await.unwrap_or_else(|_| {
+        let is_busy = self.group().applies_slowly() && !self.is_read_replica();
+        let lag_max = if is_busy { BUSY_LAG_MAX } else { LAG_MAX };
+        timeout(lag_max, self.group().wait_applied(position)).await.unwrap_or_else(|_| {
             self.confirmed().overdue = Some(position);
             Err(self.group().not_leading())
         })

@@ -10,7 +10,6 @@ use quorate_base::types::transaction::{Attempt, Part, Protect, Step, StepOutcome
 use quorate_base::types::{Key, RequestId};
 
 use crate::node::replicas::decided::DECISION_MAX;
-use crate::node::replicas::proposer::LargeStep;
 use crate::node::replicas::replica::Replica;
 use crate::node::replicas::reservations::{Claim, Reserved};
 
@@ -90,7 +89,7 @@ impl Replica {
         }
 
         // A repetition of a large step costs more than a longer wait, which blocks no other shard with `may_wait`.
-        let is_costly = may_wait && LargeStep::of(&step, until).is_some();
+        let is_costly = may_wait && step.is_large();
         let wait_max = if is_costly { half_left(until) } else { PREPARE_WAIT.min(half_left(until)) };
         let wait_end = Instant::now() + wait_max;
         // After a refusal without a wait, the coordinator would send all values again at once.

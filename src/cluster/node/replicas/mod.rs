@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `clock_error.rs`, `cluster_clock.rs` | the time for timestamps, checked against the clocks of other nodes |
 //! | `batcher.rs`, `pending.rs` | decides when a log entry is due and what it holds; waiting writes and their answers |
+//! | `large_queue.rs`, `large_window.rs`, `large_work.rs` | lets large writes and steps wait before the log |
 //! | `proposer.rs`, `barrier.rs` | assigns timestamps and proposes log entries; shares quorum round trips among reads |
 //! | `reservoir.rs`, `load_counter.rs` | takes a random sample; counts a replica's operations and samples their keys |
 //! | `decided.rs`, `watch.rs`, `watchers.rs` | waits for writes to several shards; waits for the next versions of keys |
@@ -11,6 +12,8 @@
 //! | `catch_up.rs` | reads and sorts the versions that a late watch has missed |
 //! | `reservations.rs`, `key_waits.rs` | orders requests that want the same keys; lets writes wait for their keys |
 //! | `write_delays.rs` | delays the writes of a hot key, so that a transaction which reads it can commit |
+//! | `writes.rs` | passes writes and steps to the proposer |
+//! | `passing_reads.rs`, `unapplied.rs` | answers reads before entries are applied that do not touch their keys |
 //! | `fresh_reads.rs`, `freshness.rs` | answers reads that may be outdated by a given time |
 //! | `replica.rs`, `registry.rs` | one replica of a shard; all replicas, by group and by key |
 //! | `origin.rs`, `opener.rs` | a replica's creation record; creates, opens and destroys one replica |
@@ -27,20 +30,26 @@ pub mod cluster_clock;
 pub mod barrier;
 mod batcher;
 mod pending;
-pub mod proposer;
+mod large_queue;
+mod large_window;
+mod large_work;
+mod proposer;
 mod reservoir;
 pub mod load_counter;
 pub mod reservations;
 mod watchers;
 mod catch_up;
 mod freshness;
+mod unapplied;
 pub mod replica;
 mod beginning;
 pub mod decided;
+pub mod writes;
 pub mod write_delays;
 pub mod key_waits;
 pub mod watch;
 mod fresh_reads;
+mod passing_reads;
 pub mod registry;
 pub mod sweep;
 pub mod origin;

@@ -1,40 +1,29 @@
-//! Writes and changes that wait for the proposer: their sizes, how long they may wait, and the answers to their callers.
+//! Writes and changes that wait for the proposer, and the answers to their callers.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 
 use quorate_api::error::{Effect, Error, Result};
 use quorate_base::telemetry::metrics;
 use quorate_base::telemetry::metrics::ProposalOutcome;
-use quorate_base::types::request::{Write, WriteKind, WriteOutcome};
+use quorate_base::types::request::{Write, WriteOutcome};
 use quorate_base::types::shard::Epoch;
-use quorate_base::types::transaction::{Commit, Prepare, Step, StepOutcome};
+use quorate_base::types::transaction::{Step, StepOutcome};
 use quorate_base::types::{RequestId, Timestamp};
 use quorate_storage::shard::command::{Answer, Body};
 
-use crate::node::replicas::batcher::{ENTRY_BYTES_MAX, Item, LargeItem, StepItem};
-
-/// Bytes counted for each operation or condition besides its key and value, for its cost in the log and when
-/// applied.
-const ITEM_BYTES: usize = 64;
-/// A write or step of at least this size is refused if it waits too long for its entry.
-const LARGE_WRITE_BYTES: usize = 16 * 1024;
-/// Longer than a full queue takes to drain, so small writes cannot starve a large one with a short time limit.
-const LARGE_WRITE_WAIT_MIN: Duration = Duration::from_secs(4);
+use crate::node::replicas::batcher::{StepItem, WriteItem};
 
 /// A write that waits for its outcome.
-pub struct PendingWrite {
-    pub write: Write,
+pub(super) struct PendingWrite {
+    pub(super) write: Write,
     /// The bounds epoch for which the caller has found all keys in the shard.
-    pub bounds: Option<u64>,
-    /// If the write still waits for its entry at this time, it is rejected as Overloaded.
-    pub too_late: Option<Instant>,
+    pub(super) bounds: Option<u64>,
     /// Receives the outcome.
-    pub outcome: oneshot::Sender<Result<WriteOutcome>>,
+    pub(super) outcome: oneshot::Sender<Result<WriteOutcome>>,
 }
 
 impl PendingWrite {
@@ -44,36 +33,33 @@ impl PendingWrite {
     }
 }
 
-impl Item for PendingWrite {
-    fn bytes(&self) -> usize {
-        match &self.write.kind {
-            WriteKind::Keys { conditions, operations } => {
-                self.write.bytes() + ITEM_BYTES * (conditions.len() + operations.len())
-            }
-            // As much work as a full entry, so it gets its own entry.
-            WriteKind::Range { .. } | WriteKind::WithRanges { .. } => ENTRY_BYTES_MAX,
-        }
+impl WriteItem for PendingWrite {
+    fn cost(&self) -> usize {
+        self.write.cost()
     }
 }
 
 /// A change of the shard, such as a split or a step of a merge, that waits for its outcome.
-pub struct PendingChange {
+pub(super) struct PendingChange {
     /// The shard's epoch when the change was planned.
-    pub planned: Epoch,
+    pub(super) planned: Epoch,
     /// The change.
-    pub body: Body,
+    pub(super) body: Body,
     /// Lets the shard's history begin at this timestamp, unless it is `ZERO`.
-    pub ceiling: Timestamp,
-    /// Set if the change is a large step.
-    pub large: Option<LargeStep>,
+    pub(super) ceiling: Timestamp,
     /// Receives the outcome.
-    pub outcome: oneshot::Sender<Result<Answer>>,
+    pub(super) outcome: oneshot::Sender<Result<Answer>>,
 }
 
 impl PendingChange {
-    /// Whether this is a large step that has waited too long, or whose caller has given up.
-    pub(super) fn is_late(&self, now: Instant) -> bool {
-        self.large.is_some_and(|large| self.outcome.is_closed() || large.too_late <= now)
+    pub(super) fn of_step(step: Step, outcome: oneshot::Sender<Result<Answer>>) -> PendingChange {
+        // Each step has the epoch for which it is valid.
+        PendingChange {
+            planned: Epoch::default(),
+            body: Body::Steps(vec![step]),
+            ceiling: Timestamp::ZERO,
+            outcome,
+        }
     }
 
     /// The id of the write that this change would decide.
@@ -94,47 +80,10 @@ impl PendingChange {
     }
 }
 
-impl Item for PendingChange {
-    fn bytes(&self) -> usize {
-        let Body::Steps(steps) = &self.body else { return 0 };
-        steps.iter().map(|step| ITEM_BYTES + step.bytes()).sum()
-    }
-}
-
 impl StepItem for PendingChange {
-    fn large(&self) -> Option<LargeItem> {
-        self.large.map(|large| LargeItem { request: large.request, bytes: large.bytes })
-    }
-
     fn only_forgets(&self) -> bool {
         let Body::Steps(steps) = &self.body else { return false };
         steps.iter().all(|step| matches!(step, Step::Forget(_)))
-    }
-}
-
-/// A step of a write to several shards that may have to wait long for its entry.
-#[derive(Clone, Copy)]
-pub struct LargeStep {
-    request: RequestId,
-    bytes: usize,
-    /// If the step still waits at this time, it is rejected as Overloaded.
-    too_late: Instant,
-}
-
-impl LargeStep {
-    /// `None` for a small step. The caller waits until `until`, and a third of that time is left for the entry.
-    pub(super) fn of(step: &Step, until: Instant) -> Option<LargeStep> {
-        let request = match step {
-            Step::Prepare(Prepare { request, .. })
-            | Step::PrepareKeepingHistory(Prepare { request, .. })
-            | Step::Commit(Commit { request, .. }) => *request,
-            Step::Protect(_) | Step::Finish(_) | Step::Forget(_) => return None,
-        };
-
-        let bytes = step.bytes() + ITEM_BYTES * step.operations().len();
-        let now = Instant::now();
-        let too_late = now + until.saturating_duration_since(now) / 3 * 2;
-        if bytes >= LARGE_WRITE_BYTES { Some(LargeStep { request, bytes, too_late }) } else { None }
     }
 }
 
@@ -158,22 +107,9 @@ pub(super) fn writes_overloaded() -> Error {
     }
 }
 
-pub fn is_large(write: &Write) -> bool {
-    write.bytes() + ITEM_BYTES * write.operations().len() >= LARGE_WRITE_BYTES
-}
-
-/// When a large write that still waits for its entry is refused, if its caller waits until `until`. `None` for a small write.
-///
-/// A few hundred large writes are more work than a shard does within their time limit. A refusal tells the caller that
-/// the write had no effect, while a timeout would leave the outcome unknown.
-pub(super) fn too_late(write: &Write, until: Instant) -> Option<Instant> {
-    if !is_large(write) {
-        return None;
-    }
-
-    let now = Instant::now();
-    let time_left = until.saturating_duration_since(now);
-    Some(now + (time_left / 2).max(LARGE_WRITE_WAIT_MIN))
+/// The error for work whose proposer has ended without an answer.
+pub(super) fn stopping(request: RequestId) -> Error {
+    Error::Unknown { request, reason: "the node is stopping".to_string() }
 }
 
 /// Waits for an entry's outcome and answers its writes.

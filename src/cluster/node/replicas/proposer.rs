@@ -14,20 +14,21 @@
 //!   only needs versions above that time. The time in the id is compared with the hybrid clock: the later of
 //!   the wall clock and the last timestamp. A request id slightly ahead of that clock waits here until the
 //!   clock has passed it.
-//! - **Large steps of writes to several shards wait here,** where they can still be refused, and not in the log. Small
-//!   steps pass them, since most small steps release keys. The oldest request goes first, so a retry cannot starve.
+//! - **Large writes and steps wait before the log, and small ones pass them:** see `large_work.rs`.
 //! - **Steps wait while openraft would refuse them** because of slow followers. A refused step aborts the attempt of its
 //!   write, and the retries would keep the followers slow.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, ready};
+use futures::future::{BoxFuture, join_all, ready};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep, sleep};
 
@@ -44,16 +45,16 @@ use quorate_storage::shard::{Row, ShardReader};
 
 use crate::node::replicas::batcher::{Batcher, DISTANT_INTERVAL};
 use crate::node::replicas::cluster_clock::ClusterClock;
-use crate::node::replicas::pending::{StepCaller, WriteCaller, fail_writes, finish_steps, finish_writes};
+use crate::node::replicas::large_work::{EntryAnswers, Job, LargeWork, Work};
+use crate::node::replicas::pending::{
+    PendingChange, PendingWrite, StepCaller, WriteCaller, fail_writes, finish_steps, finish_writes, stopping,
+};
 use crate::raft::{Group, Leadership};
 
-pub use crate::node::replicas::pending::{LargeStep, PendingChange, PendingWrite, is_large};
-pub(super) use crate::node::replicas::pending::{too_late, writes_overloaded};
-
 /// Full: the write is rejected as Overloaded.
-pub const WRITES_WAITING_MAX: usize = 4_096;
+const WRITES_WAITING_MAX: usize = 4_096;
 /// Full: the change is rejected as Overloaded.
-pub const CHANGES_WAITING_MAX: usize = 1_024;
+const CHANGES_WAITING_MAX: usize = 1_024;
 /// How often the proposer lets all other ready tasks run before it sends an entry. Their writes then share the
 /// entry, its sync and its round trip.
 const GATHERING_PASSES: usize = 2;
@@ -62,24 +63,37 @@ const LEASE_WAIT_MAX: Duration = Duration::from_secs(2);
 /// A request id further ahead of the clock than this is rejected. A smaller difference waits.
 const AHEAD_MS_MAX: u64 = 1_000;
 
+/// Where a replica sends the work for its proposer.
+pub(super) struct ProposerInputs {
+    pub(super) writes: mpsc::Sender<PendingWrite>,
+    pub(super) changes: mpsc::Sender<PendingChange>,
+    pub(super) large_jobs: mpsc::Sender<Job>,
+    pub(super) is_expiry_late: Arc<AtomicBool>,
+}
+
+/// Answers the callers of an entry when it is done.
+type Answering = BoxFuture<'static, ()>;
+
 /// The task's state.
-pub struct Proposer {
+pub(super) struct Proposer {
     group: Group,
     reader: ShardReader,
     clock: ClusterClock,
     hlc: hlc::Clock,
     writes: mpsc::Receiver<PendingWrite>,
     changes: mpsc::Receiver<PendingChange>,
+    large_jobs: mpsc::Receiver<Job>,
     leadership: watch::Receiver<Leadership>,
     role: Role,
     batcher: Batcher<PendingWrite, PendingChange>,
+    large: LargeWork,
     /// When the replica was opened, and the origin of the batcher's times.
     started: Instant,
     /// Writes whose request id is ahead of the clock, by the millisecond at which the clock reaches it.
     early: BTreeMap<u64, Vec<PendingWrite>>,
     early_count: usize,
-    /// One future for each proposed entry, which answers its callers.
-    in_flight: FuturesUnordered<BoxFuture<'static, ()>>,
+    /// The proposed entries, except those of large work.
+    in_flight: FuturesUnordered<Answering>,
     /// Fires when the next entry is due. It is reused: a new timer for each entry would be the runtime's earliest, and
     /// would wake the thread that waits for timers.
     entry_timer: Pin<Box<Sleep>>,
@@ -113,33 +127,42 @@ enum Event {
     Prepared(u64, Result<()>),
     /// The callers of an entry in flight have their answers.
     EntryDone,
-    /// The batcher's next entry is due.
+    LargeEntryDone(EntryAnswers),
+    /// The next entry may be due.
     BatchTimeout,
     Write(PendingWrite),
     Change(PendingChange),
+    LargeJob(Job),
     /// The clock should have reached the request id of an early write.
     ClockCaughtUp,
 }
 
 impl Proposer {
-    /// Creates the proposer of a replica. Writes and changes of the shard arrive through the two receivers.
-    pub fn new(
-        group: Group,
-        reader: ShardReader,
-        clock: ClusterClock,
-        (writes, changes): (mpsc::Receiver<PendingWrite>, mpsc::Receiver<PendingChange>),
-    ) -> Proposer {
+    /// Creates the proposer of a replica.
+    pub(super) fn new(group: Group, reader: ShardReader, clock: ClusterClock) -> (Proposer, ProposerInputs) {
+        let (write_sender, writes) = mpsc::channel(WRITES_WAITING_MAX);
+        let (change_sender, changes) = mpsc::channel(CHANGES_WAITING_MAX);
+        let (job_sender, large_jobs) = mpsc::channel(WRITES_WAITING_MAX);
+        let inputs = ProposerInputs {
+            writes: write_sender,
+            changes: change_sender,
+            large_jobs: job_sender,
+            is_expiry_late: Arc::default(),
+        };
+
         // The first event then sets the role, even if the replica is already the leader.
         let mut leadership = group.leadership();
         leadership.mark_changed();
 
-        Proposer {
+        let proposer = Proposer {
+            large: LargeWork::new(group.clone(), reader.clone(), Arc::clone(&inputs.is_expiry_late)),
             group,
             reader,
             clock,
             hlc: hlc::Clock::default(),
             writes,
             changes,
+            large_jobs,
             leadership,
             role: Role::Following,
             batcher: Batcher::new(),
@@ -148,11 +171,12 @@ impl Proposer {
             early_count: 0,
             in_flight: FuturesUnordered::new(),
             entry_timer: Box::pin(sleep(DISTANT_INTERVAL)),
-        }
+        };
+        (proposer, inputs)
     }
 
     /// Runs until the last sender of writes is dropped or the group stops.
-    pub async fn run(mut self) {
+    pub(super) async fn run(mut self) {
         loop {
             let event = self.next().await;
             match event {
@@ -164,12 +188,13 @@ impl Proposer {
 
             // Decide this first: sending writes postpones the deadline of the steps, which could starve them.
             let sends_steps = is_due(self.steps_deadline());
-            while let Some((term, batch)) = self.take_batch() {
-                self.propose_writes(term, batch).await;
+            while is_due(self.writes_deadline()) {
+                self.propose_small_writes().await;
             }
             if sends_steps {
-                self.propose_steps().await;
+                self.propose_small_steps().await;
             }
+            self.propose_large_work().await;
         }
     }
 
@@ -179,7 +204,8 @@ impl Proposer {
         let accepts_changes = self.batcher.accepts_steps();
         let preparing = matches!(self.role, Role::Preparing { .. });
 
-        let entry_due = self.writes_deadline().into_iter().chain(self.steps_deadline()).min();
+        let deadlines = [self.writes_deadline(), self.steps_deadline(), self.large.deadline()];
+        let entry_due = deadlines.into_iter().flatten().min();
         if let Some(entry_due) = entry_due.filter(|due| *due != self.entry_timer.deadline()) {
             self.entry_timer.as_mut().reset(entry_due);
         }
@@ -197,9 +223,11 @@ impl Proposer {
             },
             prepared = self.role.prepared(), if preparing => prepared,
             Some(()) = self.in_flight.next(), if !self.in_flight.is_empty() => Event::EntryDone,
+            Some(answers) = self.large.next_answers() => Event::LargeEntryDone(answers),
             () = &mut self.entry_timer, if entry_due.is_some() => Event::BatchTimeout,
             () = sleep(Duration::from_millis(wait)), if early_due.is_some() => Event::ClockCaughtUp,
             Some(pending) = self.changes.recv(), if accepts_changes && !preparing => Event::Change(pending),
+            Some(job) = self.large_jobs.recv(), if !preparing => Event::LargeJob(job),
             pending = self.writes.recv(), if accepts_writes && !preparing => match pending {
                 Some(pending) => Event::Write(pending),
                 None => Event::Stopped,
@@ -219,7 +247,12 @@ impl Proposer {
             // Not the leader after all, or without a quorum. Retry until the leadership changes: a leader may
             // regain its quorum.
             Event::Prepared(term, Err(_)) => self.prepare(term, Duration::from_millis(20)),
+            Event::LargeEntryDone(answers) => self.large.finish(answers),
             Event::Write(pending) => self.receive_all(pending),
+            Event::LargeJob(job) => {
+                self.receive_large(job);
+                self.receive_waiting();
+            }
             Event::ClockCaughtUp => self.admit_early(),
         }
     }
@@ -278,6 +311,10 @@ impl Proposer {
     }
 
     fn receive_waiting(&mut self) {
+        while let Ok(job) = self.large_jobs.try_recv() {
+            self.receive_large(job);
+        }
+
         while self.batcher.accepts_writes() {
             match self.writes.try_recv() {
                 Ok(pending) => self.receive(pending),
@@ -289,7 +326,8 @@ impl Proposer {
     /// Before an entry is sent: also takes the writes of tasks that are ready to run.
     async fn gather_ready(&mut self) {
         for _ in 0..GATHERING_PASSES {
-            let is_entry_due = is_due(self.writes_deadline()) || is_due(self.steps_deadline());
+            let is_entry_due =
+                is_due(self.writes_deadline()) || is_due(self.steps_deadline()) || self.large.may_send();
             if !is_entry_due || !self.batcher.accepts_writes() {
                 return;
             }
@@ -306,25 +344,33 @@ impl Proposer {
             // The caller has given up. It was told that the outcome is unknown, so the write need not happen.
             return;
         }
-        if !matches!(self.role, Role::Leading { .. }) {
-            let refusal = self.not_leader();
-            return pending.answer(Err(refusal));
-        }
-        if is_due(pending.too_late) {
-            return pending.answer(Err(writes_overloaded()));
-        }
 
         let now = self.now_ms();
         let due = pending.write.id.wall_ms();
-        if due > now + AHEAD_MS_MAX {
-            return pending.answer(Err(Error::ClockAhead { wait: Duration::from_millis(due - now) }));
+        match self.check_accepts(due, now) {
+            Err(refusal) => pending.answer(Err(refusal)),
+            Ok(()) if due > now => self.wait_for_clock(due, pending),
+            Ok(()) => self.batcher.push_write(pending),
         }
+    }
 
-        if due > now {
-            self.wait_for_clock(due, pending);
-        } else {
-            self.batcher.push_write(pending);
+    fn receive_large(&mut self, job: Job) {
+        let due = if let Work::Write { write, .. } = job.work() { write.id.wall_ms() } else { 0 };
+        match self.check_accepts(due, self.now_ms()) {
+            Err(refusal) => job.answer(&Err(refusal)),
+            Ok(()) => self.large.receive(job),
         }
+    }
+
+    /// `due` is the time in the request id.
+    fn check_accepts(&self, due: u64, now: u64) -> Result<()> {
+        if !matches!(self.role, Role::Leading { .. }) {
+            return Err(self.not_leader());
+        }
+        if due > now + AHEAD_MS_MAX {
+            return Err(Error::ClockAhead { wait: Duration::from_millis(due - now) });
+        }
+        Ok(())
     }
 
     fn wait_for_clock(&mut self, due: u64, pending: PendingWrite) {
@@ -370,6 +416,7 @@ impl Proposer {
         for pending in self.batcher.drain_steps() {
             pending.refuse(refusal.clone());
         }
+        self.large.refuse_waiting(&refusal);
     }
 
     /// When the queued writes must be sent. `None`: not before another event.
@@ -384,20 +431,70 @@ impl Proposer {
         Some(self.started + deadline)
     }
 
-    /// The term and the writes of the next entry, if an entry should be sent now.
-    fn take_batch(&mut self) -> Option<(u64, Vec<PendingWrite>)> {
-        let Role::Leading { term } = self.role else {
-            return None;
-        };
-        if !is_due(self.writes_deadline()) {
-            return None;
+    /// Proposes an entry with the oldest small writes, if there are any.
+    async fn propose_small_writes(&mut self) {
+        let batch = self.batcher.take_writes();
+        if let Some(answering) = self.propose_writes(batch).await {
+            self.batcher.record_writes_sent(self.started.elapsed());
+            self.in_flight.push(answering);
         }
-
-        Some((term, self.batcher.take_writes()))
     }
 
-    /// Proposes one entry with these writes. Does not wait for its outcome.
-    async fn propose_writes(&mut self, term: u64, mut batch: Vec<PendingWrite>) {
+    /// Proposes the entries of large work that may be sent now.
+    async fn propose_large_work(&mut self) {
+        while self.large.deadline().is_some() {
+            let jobs = self.large.take_entry(self.now_ms());
+            if jobs.is_empty() {
+                return;
+            }
+
+            // These wait for more of their kind, but must not end up behind another large entry.
+            if self.writes_deadline().is_some() {
+                self.propose_small_writes().await;
+            }
+            if self.steps_deadline().is_some() {
+                self.propose_small_steps().await;
+            }
+
+            let sent = Instant::now();
+            let answers = self.propose_jobs(&jobs).await;
+            self.large.record_proposed(jobs, sent, answers);
+        }
+    }
+
+    /// Proposes one entry. The returned future resolves to an answer for each job.
+    async fn propose_jobs(&mut self, jobs: &[Job]) -> BoxFuture<'static, Vec<Result<Answer>>> {
+        let mut writes = Vec::new();
+        let mut steps = Vec::new();
+        let mut answers = Vec::new();
+        for job in jobs {
+            match job.work().clone() {
+                Work::Write { write, bounds } => {
+                    let (outcome, answer) = oneshot::channel();
+                    let lost = stopping(write.id);
+                    writes.push(PendingWrite { write, bounds, outcome });
+                    answers
+                        .push(async { Ok(Answer::Writes(vec![answer.await.map_err(|_| lost)??])) }.boxed());
+                }
+                Work::Step(step) => {
+                    let (outcome, answer) = oneshot::channel();
+                    steps.push(PendingChange::of_step(step, outcome));
+                    answers.push(async { answer.await.map_err(|_| stopping(RequestId::default()))? }.boxed());
+                }
+            }
+        }
+
+        let answering = [self.propose_writes(writes).await, self.propose_steps(steps).await];
+        join_all(answering.into_iter().flatten()).then(|_| join_all(answers)).boxed()
+    }
+
+    /// Proposes one entry with these writes. `None`: all have their answers already.
+    async fn propose_writes(&mut self, mut batch: Vec<PendingWrite>) -> Option<Answering> {
+        let Role::Leading { term } = self.role else {
+            batch.into_iter().for_each(|pending| pending.answer(Err(self.not_leader())));
+            return None;
+        };
+
         // The bounds may have changed since the caller checked its keys. The caller must check them again, since this
         // shard would never accept a write with keys in other shards.
         let row = self.reader.row();
@@ -414,7 +511,7 @@ impl Proposer {
             pending.answer(Ok(too_late_to_know(&row)));
         }
         if batch.is_empty() {
-            return;
+            return None;
         }
 
         let (callers, command) = self.encode(batch, epoch, founding);
@@ -422,7 +519,6 @@ impl Proposer {
         metrics::queue_depth(Queue::Writes, self.writes.len());
         metrics::queue_depth(Queue::Proposals, self.in_flight.len() + 1);
 
-        self.batcher.record_writes_sent(self.started.elapsed());
         match self.group.propose(term, command).await {
             Ok(_) if is_injected("answer-before-commit") => {
                 let done = WriteOutcome::Done {
@@ -432,9 +528,10 @@ impl Proposer {
                 };
                 callers.into_iter().for_each(|caller| drop(caller.outcome.send(Ok(done.clone()))));
             }
-            Ok(answer) => self.in_flight.push(finish_writes(callers, answer).boxed()),
+            Ok(answer) => return Some(finish_writes(callers, answer).boxed()),
             Err(error) => fail_writes(callers, &error),
         }
+        None
     }
 
     /// The ceiling for the first entries of a cluster, and `ZERO` once one is applied. No client of this cluster has a
@@ -487,35 +584,21 @@ impl Proposer {
         }
     }
 
-    /// Proposes all small steps in as few entries as possible, and one entry of large steps.
-    async fn propose_steps(&mut self) {
-        let now = Instant::now();
-        let unanswered_for = self.group.unanswered_for();
-
-        // Small steps wait only after the lease has expired, and only for a limited time.
-        let expired_for = unanswered_for.and_then(|time| time.checked_sub(self.group.lease()));
-        if expired_for.is_none_or(|time| time > LEASE_WAIT_MAX) {
-            for batch in self.batcher.take_small_steps() {
-                self.propose_step_batch(batch).await;
-            }
+    /// Proposes all small steps in one entry. They wait after the lease has expired, but only for a limited time.
+    async fn propose_small_steps(&mut self) {
+        let now = self.started.elapsed();
+        let expired_for = self.group.unanswered_for().and_then(|time| time.checked_sub(self.group.lease()));
+        if expired_for.is_some_and(|time| time <= LEASE_WAIT_MAX) {
+            return self.batcher.wait_for_lease(now);
         }
 
-        for pending in self.batcher.take_steps_if(|pending| pending.is_late(now)) {
-            pending.refuse(writes_overloaded());
-        }
-
-        // Large steps already wait when the majority has not answered for half a lease.
-        if unanswered_for.is_some() {
-            self.batcher.wait_for_lease(now - self.started);
-        } else if let Some(batch) = self.batcher.take_oldest_steps() {
-            self.propose_step_batch(batch).await;
-        }
-
-        self.batcher.finish_step_round(now - self.started);
+        let batch = self.batcher.take_steps(now);
+        let answering = self.propose_steps(batch).await;
+        self.in_flight.extend(answering);
     }
 
-    /// Proposes one entry with all of these steps.
-    async fn propose_step_batch(&mut self, mut batch: Vec<PendingChange>) {
+    /// Proposes one entry with these steps. `None`: all have their answers already.
+    async fn propose_steps(&mut self, mut batch: Vec<PendingChange>) -> Option<Answering> {
         let row = self.reader.row();
         let is_too_late = |pending: &mut PendingChange| {
             pending.decided_request().is_some_and(|request| is_before(request, row.beginning()))
@@ -524,7 +607,7 @@ impl Proposer {
             pending.decline(too_late_to_know(&row));
         }
         if batch.is_empty() {
-            return;
+            return None;
         }
 
         let mut steps = Vec::new();
@@ -536,11 +619,10 @@ impl Proposer {
             }
         }
 
-        // Each step has the epoch for which it is valid.
         let planned = row.descriptor.epoch;
         metrics::entry_proposed(steps.len());
         let applied = self.propose_command(planned, Body::Steps(steps), Timestamp::ZERO).await;
-        self.in_flight.push(applied.map(|answer| finish_steps(callers, answer)).boxed());
+        Some(applied.map(|answer| finish_steps(callers, answer)).boxed())
     }
 
     /// A change gets its own entry, after all earlier proposals.

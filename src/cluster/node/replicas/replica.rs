@@ -1,15 +1,14 @@
 //! One replica of a shard, for requests. Writes go to its proposer, linearizable reads through its barrier,
 //! and follower reads directly to the applied state.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, mpsc, oneshot};
-use tokio::time::{Instant, sleep};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::sleep;
 use tracing::debug;
 
 use quorate_api::error::{Error, Result};
-use quorate_api::etcd::names::sampled_key;
 use quorate_api::wire::allowance::Allowance;
 use quorate_api::wire::request::{
     BatchGet, ChangesPage, Channel, Confirmation, ConsistentSnapshot, Get, Page, ReadChanges, ReadableShard,
@@ -22,13 +21,10 @@ use quorate_base::hlc::OBSERVE_AHEAD_MS_MAX;
 use quorate_base::injected::is_injected;
 use quorate_base::types::key::REQUEST_BYTES_MAX;
 use quorate_base::types::node::DiskSpace;
-use quorate_base::types::request::{
-    Answered, KeyVersion, ReadKind, StoredValue, Write, WriteAnswer, WriteOutcome,
-};
+use quorate_base::types::request::{Answered, KeyVersion, ReadKind, StoredValue};
 use quorate_base::types::shard::{Epoch, ShardDescriptor};
 use quorate_base::types::standby::OWN_STATE;
-use quorate_base::types::transaction::{Step, StepOutcome};
-use quorate_base::types::{Key, NodeId, Position, RequestId, Timestamp};
+use quorate_base::types::{Key, NodeId, Position, Timestamp};
 use quorate_storage::mvcc::Seen;
 use quorate_storage::mvcc::read::ScanPage;
 use quorate_storage::shard::command::{Answer, Body, SizeCorrection, Split, SplitOutcome};
@@ -41,12 +37,11 @@ use crate::node::replicas::catch_up::CatchUpDriver;
 use crate::node::replicas::cluster_clock::ClusterClock;
 use crate::node::replicas::freshness::Freshness;
 use crate::node::replicas::load_counter::LoadCounter;
-use crate::node::replicas::proposer::{
-    CHANGES_WAITING_MAX, LargeStep, PendingChange, PendingWrite, Proposer, WRITES_WAITING_MAX, too_late,
-    writes_overloaded,
-};
+use crate::node::replicas::pending::PendingChange;
+use crate::node::replicas::proposer::{Proposer, ProposerInputs};
 use crate::node::replicas::read_error::read_failed;
-use crate::node::replicas::reservations::{Claim, Reservations};
+use crate::node::replicas::reservations::Reservations;
+use crate::node::replicas::unapplied::Unapplied;
 use crate::node::replicas::watchers::Watchers;
 use crate::node::replicas::write_delays::WriteDelays;
 use crate::raft::Group;
@@ -61,8 +56,7 @@ struct Inner {
     group: Group,
     reader: ShardReader,
     clock: ClusterClock,
-    writes: mpsc::Sender<PendingWrite>,
-    changes: mpsc::Sender<PendingChange>,
+    proposer: ProposerInputs,
     channel: Arc<dyn Channel>,
     barrier: Barrier,
     load_counter: LoadCounter,
@@ -70,6 +64,7 @@ struct Inner {
     write_delays: WriteDelays,
     watchers: Watchers,
     freshness: Freshness,
+    unapplied: Mutex<Unapplied>,
     catch_ups: CatchUpDriver,
     disk_reads: DiskReads,
 }
@@ -85,10 +80,7 @@ impl Replica {
         catch_up_turns: Arc<Semaphore>,
         tasks: &mut TaskSet,
     ) -> Replica {
-        let (writes, waiting) = mpsc::channel(WRITES_WAITING_MAX);
-        let (changes, changes_waiting) = mpsc::channel(CHANGES_WAITING_MAX);
-        let waiting = (waiting, changes_waiting);
-        let proposer = Proposer::new(group.clone(), reader.clone(), clock.clone(), waiting);
+        let (proposer, inputs) = Proposer::new(group.clone(), reader.clone(), clock.clone());
         let (barrier, rounds) = Barrier::new(group.clone(), Arc::clone(&channel));
         tasks.spawn(format!("proposer of {}", group.id()), |stop| async move {
             stop.run_until_cancelled(proposer.run()).await;
@@ -102,8 +94,7 @@ impl Replica {
             group,
             reader,
             clock,
-            writes,
-            changes,
+            proposer: inputs,
             channel,
             barrier,
             load_counter: LoadCounter::default(),
@@ -111,6 +102,7 @@ impl Replica {
             write_delays: WriteDelays::default(),
             watchers: Watchers::default(),
             freshness: Freshness::default(),
+            unapplied: Mutex::default(),
             catch_ups: CatchUpDriver::new(catch_up_turns),
             disk_reads,
         };
@@ -149,6 +141,10 @@ impl Replica {
         &self.inner.clock
     }
 
+    pub(super) fn proposer(&self) -> &ProposerInputs {
+        &self.inner.proposer
+    }
+
     pub(super) fn reservations(&self) -> &Arc<Reservations> {
         &self.inner.reservations
     }
@@ -165,6 +161,10 @@ impl Replica {
         &self.inner.freshness
     }
 
+    pub(super) fn unapplied(&self) -> &Mutex<Unapplied> {
+        &self.inner.unapplied
+    }
+
     pub(super) fn catch_ups(&self) -> &CatchUpDriver {
         &self.inner.catch_ups
     }
@@ -172,93 +172,6 @@ impl Replica {
     /// Reads the applied state.
     pub fn reader(&self) -> &ShardReader {
         &self.inner.reader
-    }
-
-    /// Writes, if this replica is the leader. Waits for other writes that use the keys and are not decided yet. `bounds`
-    /// is the bounds epoch for which the caller has found all keys in the shard.
-    /// The write is refused if that epoch has changed. A large write is refused as Overloaded if it waits in the queue for half of
-    /// the time left before `until`, and at least a few seconds. Not cancel-safe: a dropped call may have
-    /// taken effect.
-    pub async fn write(
-        &self,
-        write: &Write,
-        bounds: Option<u64>,
-        until: Option<Instant>,
-    ) -> Result<(WriteAnswer, Answered)> {
-        if !self.reservations().is_empty() {
-            Box::pin(self.wait_for_reads(write)).await;
-        }
-        let mut _reserved = None;
-        loop {
-            match self.try_write(write.clone(), bounds, until).await? {
-                WriteOutcome::Blocked => {
-                    let claim = Claim::of_write(write);
-                    _reserved = self.maybe_reserve(&claim);
-                    Box::pin(self.wait_free(&claim)).await?;
-                }
-                outcome => return self.answer_to(write.id, outcome),
-            }
-        }
-    }
-
-    async fn try_write(
-        &self,
-        write: Write,
-        bounds: Option<u64>,
-        until: Option<Instant>,
-    ) -> Result<WriteOutcome> {
-        self.check_serves()?;
-        if write.has_ranges() {
-            return Err(Error::Internal("a write with ranges needs a coordinator".to_owned()));
-        }
-        let request = write.id;
-        self.load_counter().count_write(sampled_key(&write), write.operations().len(), write.bytes());
-        let _span = Span::child("replicate and apply", Kind::Internal);
-        let (outcome, answer) = oneshot::channel();
-        let too_late = until.and_then(|until| too_late(&write, until));
-        self.inner
-            .writes
-            .try_send(PendingWrite { write, bounds, too_late, outcome })
-            .map_err(|_| writes_overloaded())?;
-        let lost = || Error::Unknown { request, reason: "the node is stopping".to_string() };
-        answer.await.map_err(|_| lost())?
-    }
-
-    /// The answer to a write with this outcome.
-    pub fn answer_to(&self, request: RequestId, outcome: WriteOutcome) -> Result<(WriteAnswer, Answered)> {
-        // The outcome of the write may depend on the damaged data of this replica.
-        if self.reader().is_quarantined() {
-            return Err(unreadable(request));
-        }
-        let answer = match outcome {
-            WriteOutcome::Done { version, deleted, resume } => WriteAnswer::done(version, deleted, resume),
-            WriteOutcome::ConditionFailed { condition, actual } => {
-                WriteAnswer::ConditionFailed { condition, actual }
-            }
-            WriteOutcome::Unreadable => return Err(unreadable(request)),
-            WriteOutcome::StaleEpoch => {
-                let current = vec![self.reader().descriptor()];
-                return Err(Error::StaleEpoch { group: self.group().id(), current });
-            }
-            WriteOutcome::Spanning { key } => return Err(Error::Spanning { request, key }),
-            WriteOutcome::NoSum { key, reason } => return Err(Error::NoSum { key, reason }),
-            WriteOutcome::StaleTimestamp => {
-                return Err(Error::unavailable(self.group().id(), "its leader has changed"));
-            }
-            WriteOutcome::Frozen => return Err(merge_in_progress(self.group())),
-            WriteOutcome::ClockAhead { wait_ms } => {
-                return Err(Error::ClockAhead { wait: Duration::from_millis(wait_ms) });
-            }
-            WriteOutcome::TooLateToKnow { retry_window_ms } => {
-                let now_ms = self.answered(Timestamp::ZERO).timestamp.wall_ms();
-                return Err(Error::ClockBehind {
-                    by: Duration::from_millis(now_ms.saturating_sub(request.wall_ms())),
-                    retry_window: Duration::from_millis(retry_window_ms),
-                });
-            }
-            WriteOutcome::Blocked => return Err(undecided(self.group())),
-        };
-        Ok((answer, self.answered(self.reader().last_timestamp())))
     }
 
     /// Splits the shard, if this replica is the leader and the shard's epoch is still `planned`. Not
@@ -295,43 +208,6 @@ impl Replica {
         self.change(planned, Body::Merge(step), outcome).await
     }
 
-    /// Applies a step of a write to several shards, if this replica is the leader. Not cancel-safe: a dropped call may
-    /// have taken effect.
-    pub async fn step(&self, step: Step) -> Result<StepOutcome> {
-        self.step_until(step, None).await
-    }
-
-    /// As [`Replica::step`]. A large step is refused if others take most of its time `until` a deadline.
-    pub async fn step_until(&self, step: Step, until: Option<Instant>) -> Result<StepOutcome> {
-        let unknown =
-            |reason: &str| Error::Unknown { request: RequestId::default(), reason: reason.to_owned() };
-        if let Some(part) = step.part()
-            && let Some(key) = part.keys().next()
-        {
-            self.load_counter().count_write(key, part.operations.len(), step.bytes());
-        }
-        let large = until.and_then(|until| LargeStep::of(&step, until));
-        let answer = self.propose(Epoch::default(), Body::Steps(vec![step]), Timestamp::ZERO, large)?;
-        let answer = answer.await.map_err(|_| unknown("the node is stopping"))??;
-        let outcome = match answer {
-            Answer::Steps(outcomes) => outcomes.into_iter().next(),
-            Answer::Writes(_) | Answer::Split(_) | Answer::Merge(_) => None,
-        };
-        match outcome {
-            // The outcome may depend on the damaged data of this replica.
-            _ if self.reader().is_quarantined() => Err(unreadable(RequestId::default())),
-            None | Some(StepOutcome::Unreadable) => Err(unreadable(RequestId::default())),
-            Some(StepOutcome::Outdated) => {
-                Err(Error::StaleEpoch { group: self.group().id(), current: vec![self.reader().descriptor()] })
-            }
-            Some(StepOutcome::StaleTimestamp) => {
-                Err(Error::unavailable(self.group().id(), "its leader has changed"))
-            }
-            Some(StepOutcome::Frozen) => Err(merge_in_progress(self.group())),
-            Some(outcome) => Ok(outcome),
-        }
-    }
-
     /// `outcome` finds the outcome in the answer to this kind of command.
     async fn change<T>(&self, planned: Epoch, body: Body, outcome: fn(Answer) -> Option<T>) -> Result<T> {
         let answer = self.commit(planned, body, Timestamp::ZERO).await?;
@@ -340,34 +216,27 @@ impl Replica {
 
     /// Proposes a command in an entry of its own, and waits for its answer.
     pub(super) async fn commit(&self, planned: Epoch, body: Body, ceiling: Timestamp) -> Result<Answer> {
-        let stopping = |_| Error::unavailable("the node", "it is stopping");
-        let answer = self.propose(planned, body, ceiling, None)?.await.map_err(stopping)??;
+        let (outcome, answer) = oneshot::channel();
+        self.send_change(PendingChange { planned, body, ceiling, outcome })?;
+        let answer = answer.await.map_err(|_| Error::unavailable("the node", "it is stopping"))??;
+
         // The other nodes act on the change when they apply it. Send them the commit position now and not
         // with the next heartbeat. If that fails, the change is done all the same.
         let _ = self.group().announce().await;
         Ok(answer)
     }
 
-    fn propose(
-        &self,
-        planned: Epoch,
-        body: Body,
-        ceiling: Timestamp,
-        large: Option<LargeStep>,
-    ) -> Result<oneshot::Receiver<Result<Answer>>> {
+    pub(super) fn send_change(&self, pending: PendingChange) -> Result<()> {
         self.check_serves()?;
-        let (reply, answer) = oneshot::channel();
-        let pending = PendingChange { planned, body, ceiling, large, outcome: reply };
-        self.inner.changes.try_send(pending).map_err(|_| Error::Overloaded {
+        self.proposer().changes.try_send(pending).map_err(|_| Error::Overloaded {
             queue: "changes of a shard waiting to be proposed".to_string(),
             retry_after: Duration::from_millis(100),
-        })?;
-        Ok(answer)
+        })
     }
 
     /// The newest version of a key.
     pub async fn get(&self, get: Get) -> Result<(Option<StoredValue>, Answered)> {
-        self.ready(get.read).await?;
+        let valid_at = self.ready_for(get.read, std::slice::from_ref(&get.key)).await?;
         self.check_begun(get.read.at())?;
         let read = match self.read_key(&get.key, get.read.at()).await {
             Err(ReadError::Undecided) => {
@@ -380,7 +249,7 @@ impl Replica {
         let found = read.value.into_stored();
         let bytes = found.as_ref().map_or(0, |found| found.value.len());
         self.load_counter().count(&get.key, get.key.len() + bytes);
-        Ok((found, self.answered(read.as_of)))
+        Ok((found, self.answered(read.as_of.max(valid_at))))
     }
 
     /// Reads on this thread, unless that would wait for a slow disk.
@@ -399,7 +268,7 @@ impl Replica {
 
     /// The newest versions of several keys at one timestamp.
     pub async fn batch_get(&self, get: BatchGet) -> Result<(Vec<Option<StoredValue>>, Answered)> {
-        self.ready(get.read).await?;
+        let valid_at = self.ready_for(get.read, &get.keys).await?;
         self.check_begun(get.read.at())?;
         self.read_early(&get.keys).await;
         let bytes_max = REQUEST_BYTES_MAX.min(Allowance::current().0);
@@ -418,12 +287,12 @@ impl Replica {
             let bytes = found.as_ref().map_or(0, |found| found.value.len());
             self.load_counter().count(key, key.len() + bytes);
         }
-        Ok((read.value, self.answered(read.as_of)))
+        Ok((read.value, self.answered(read.as_of.max(valid_at))))
     }
 
     /// Whether any of these keys may have changed after a timestamp at which it was read.
     pub async fn has_changed(&self, keys: Vec<Key>, since: Timestamp) -> Result<bool> {
-        self.ready(ReadKind::Linearizable).await?;
+        self.ready_for(ReadKind::Linearizable, &keys).await?;
         let reader = self.reader().clone();
         offload(move || reader.has_changed(&keys, since)).await.map_err(|error| self.read_error(error))
     }
@@ -658,18 +527,32 @@ impl Replica {
     /// Returns when the replica has applied every write that was acknowledged before this call. A follower that
     /// lags returns `NotLeader` instead.
     pub(super) async fn wait_current(&self) -> Result<()> {
+        let position = self.current_position().await?;
+        self.wait_for_position(position).await
+    }
+
+    /// The position that [`Replica::wait_current`] waits for.
+    pub(super) async fn current_position(&self) -> Result<Position> {
         if self.is_lagging() {
             return Err(self.group().not_leading());
         }
+
         let _span = Span::child("confirm with a majority", Kind::Internal);
-        let position = self.inner.barrier.quickest_position(self.group()).await?;
-        if *self.group().applied().borrow() < Some(position) && !self.leads() {
+        self.inner.barrier.quickest_position(self.group()).await
+    }
+
+    pub(super) async fn wait_for_position(&self, position: Position) -> Result<()> {
+        if !self.has_applied(position) && !self.leads() {
             return Box::pin(self.wait_unless_lagging(position)).await;
         }
         self.group().wait_applied(position).await
     }
 
-    fn check_serves(&self) -> Result<()> {
+    pub(super) fn has_applied(&self, position: Position) -> bool {
+        *self.group().applied().borrow() >= Some(position)
+    }
+
+    pub(super) fn check_serves(&self) -> Result<()> {
         match self.reader().is_quarantined() {
             false => Ok(()),
             true => Err(self.read_error(ReadError::Quarantined)),
@@ -688,7 +571,7 @@ impl Replica {
             shard: row.descriptor.id,
             replica: self.group().replica(),
             leader: self.leads(),
-            timestamp: wall.max(row.last_timestamp),
+            timestamp: wall.max(row.last_timestamp).max(as_of),
             as_of,
         }
     }
@@ -703,9 +586,4 @@ pub fn merge_in_progress(group: &Group) -> Error {
 pub(super) fn undecided(group: &Group) -> Error {
     let reason = "a write to several shards uses one of the keys and is not decided yet; retry";
     Error::unavailable(group.id(), reason)
-}
-
-/// The next leader has the outcome of the write.
-fn unreadable(request: RequestId) -> Error {
-    Error::Unknown { request, reason: "the leader cannot read its stored data".to_string() }
 }

@@ -22,6 +22,7 @@ use quorate_storage::engine::{Batch, BufferedEngine, Engine, EngineError, Memory
 
 use crate::node::replicas::opener::tests::{REPLICA, first_origin, first_shard, opener};
 use crate::node::replicas::replica::Replica;
+use crate::node::replicas::writes::Turn;
 
 /// Only a failing test waits so long.
 const HANG: Duration = Duration::from_secs(20);
@@ -124,7 +125,7 @@ fn write_of(keys: Vec<Key>, value: &Value) -> Write {
 }
 
 async fn put(replica: Replica, keys: Vec<Key>) -> bool {
-    replica.write(&write_of(keys, &Value::from("value")), None, None).await.is_ok()
+    replica.write(&write_of(keys, &Value::from("value")), None, Turn::InOrder).await.is_ok()
 }
 
 async fn get(replica: Replica, key: Key) -> Option<Value> {
@@ -171,14 +172,14 @@ async fn puts_wait_for_the_disk_together() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_writes_that_have_waited_for_half_of_their_time_are_refused() {
+async fn large_writes_that_have_waited_for_most_of_their_time_are_refused() {
     let (directory, disk, mut tasks) = (tempfile::tempdir().unwrap(), Arc::default(), TaskSet::new());
     let replica = leader(directory.path(), &disk, &mut tasks).await;
     let (value, until) = (Value::from(vec![0; 1_000_000]), Instant::now() + Duration::from_secs(5));
     let write = |number| write_of(vec![Key::from(format!("cold/{number}"))], &value);
     let mut writes: Vec<Write> = (0..16).map(write).collect();
     writes.push(write_of(vec![Key::from("small")], &Value::from("value")));
-    let answers = join_all(writes.iter().map(|write| replica.write(write, None, Some(until))));
+    let answers = join_all(writes.iter().map(|write| replica.write(write, None, Turn::Until(until))));
     let (answers, _) = tokio::join!(answers, async {
         sleep_until(until).await;
         disk.release()

@@ -23,6 +23,7 @@ use quorate_base::types::{Key, RequestId};
 
 use crate::node::replicas::replica::Replica;
 use crate::node::replicas::reservations::Claim;
+use crate::node::replicas::writes::Turn;
 
 /// How long the writes in progress may take.
 const DRAIN_MAX: Duration = Duration::from_millis(750);
@@ -146,10 +147,10 @@ impl Replica {
     async fn drain(&self, request: RequestId, keys: &[Key]) {
         let _ = self.wait_until(DRAIN_MAX, || !self.reservations().has_blind_change(keys)).await;
 
-        // Writes in one shard reserve nothing. This check waits behind them in the proposer's queue, and then for intents.
+        // Writes in one shard reserve nothing. This check waits behind the small ones in the proposer's queue, and then for intents.
         let conditions = keys.iter().map(|key| KeyCondition::Exists { key: key.clone() }).collect();
         let check = Write { id: request, kind: WriteKind::Keys { conditions, operations: Vec::new() } };
-        let _ = self.write(&check, None, None).await;
+        let _ = self.write(&check, None, Turn::InOrder).await;
     }
 
     pub fn has_delays(&self) -> bool {

@@ -67,7 +67,7 @@ impl StoreBuilder<TypeConfig, LogStore, LoggedApplier, KeptAlive> for Builder {
             fail(),
             Arc::new(NoLocalReplicas),
             Arc::default(),
-            Arc::default(),
+            &Options::default(),
         );
         let backlog = Arc::clone(&hosted.backlog);
         let applier = hosted.applier(applied_log.clone()).await;

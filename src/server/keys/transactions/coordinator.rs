@@ -32,7 +32,6 @@ use quorate_base::types::transaction::{
     Attempt, Commit, Elsewhere, Finish, Forget, Part, Prepare, Protect, Step, StepOutcome,
 };
 use quorate_base::types::{Key, KeyRange, NodeId, Timestamp};
-use quorate_cluster::node::replicas::proposer::is_large;
 use quorate_cluster::node::replicas::replica::Replica;
 use quorate_cluster::node::replicas::reservations::{Claim, Reserved};
 use quorate_cluster::node::replicas::write_delays::is_delay;
@@ -268,7 +267,7 @@ impl Coordinator<'_> {
     /// Takes a place in the window of another shard's leader. Large writes need none: they wait at these leaders, where small
     /// ones pass them.
     async fn wait_for_turn(&self, plan: &AttemptPlan) -> Result<Option<Place>> {
-        if is_large(self.write) || is_injected("crossing-writes-not-limited") {
+        if self.write.is_large() || is_injected("crossing-writes-not-limited") {
             return Ok(None);
         }
 
