@@ -387,6 +387,11 @@ impl Cluster {
         self.find(id).apply_delay_ms.store(entry_ms, Ordering::Relaxed);
     }
 
+    /// Lets the nodes that start from now on take this long to apply each full KiB of an entry.
+    pub fn slow_large_entries(&mut self, kib_ms: u64) {
+        self.sizes.kib_apply_ms = kib_ms;
+    }
+
     /// The step counter of a running node.
     pub fn steps(&self, id: NodeId) -> Option<Arc<Steps>> {
         Some(Arc::clone(&self.find(id).node.as_ref()?.steps))
@@ -600,6 +605,7 @@ impl Machine {
                     entries_kept: sizes.entries_kept,
                     bytes_kept: LOG_BYTES_KEPT,
                     apply_delay_ms: Arc::clone(&self.apply_delay_ms),
+                    kib_apply_ms: sizes.kib_apply_ms,
                     // So groups are idle several times in a run.
                     idle_after: Duration::from_millis(300),
                     ..raft::Options::default()

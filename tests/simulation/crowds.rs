@@ -10,19 +10,21 @@ use quorate::env::rng::Randomness;
 use quorate::env::sync::Locked;
 use quorate::testkit::mix::Target;
 use quorate::types::Timestamp;
-use quorate::types::request::ReadKind;
+use quorate::types::request::{Operation, ReadKind};
 use quorate::wire::request::{Call, Get, KeyRequest, Service};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::copies;
 use super::weak_reads::KEY;
+use super::{copies, large_writes};
 
 /// Mean pause between two crowds.
 const PAUSE_MS: u64 = 400;
 const READS: usize = 16;
 /// The reads begin within this time after the put.
 const SPREAD_MS: u64 = 24;
+/// So rarely is the put a part of a large write.
+const LARGE_ONE_IN: u64 = 3;
 const READ_MAX: Duration = Duration::from_secs(1);
 
 /// Running clients. Dropping it stops them.
@@ -69,7 +71,12 @@ async fn run(kv: Kv, nodes: Vec<Arc<dyn Service>>, found: Arc<Mutex<Found>>) {
 }
 
 async fn put(kv: &Kv, found: &Mutex<Found>) {
-    let written = kv.put(KEY, "".into(), WriteOptions::default()).await;
+    let mut operations = vec![Operation::Put { key: KEY, value: "".into() }];
+    if Randomness.below(LARGE_ONE_IN) == 0 {
+        operations.extend(large_writes::padding(&KEY));
+    }
+
+    let written = kv.write(Vec::new(), operations, WriteOptions::default()).await;
     if let Ok(Outcome::Done { version, .. }) = written.map(|written| written.outcome) {
         let mut found = found.locked();
         found.newest = found.newest.max(version);

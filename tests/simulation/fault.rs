@@ -104,6 +104,8 @@ pub struct Sizes {
     /// Whether a node lists only its last few changes, so that most watches must catch up, and has a tiny budget for
     /// answers, so that reads wait for it.
     pub has_tiny_lists: bool,
+    /// The time for applying each full KiB of an entry.
+    pub kib_apply_ms: u64,
 }
 
 /// An event at a certain time.
@@ -717,6 +719,7 @@ fn sizes(randomness: &mut Seeded) -> Sizes {
         flush_ms: [0, 30, 400][randomness.below(3) as usize],
         has_buffer: true,
         has_tiny_lists: segment_bytes == SEGMENT_BYTES_MIN,
+        kib_apply_ms: 0,
     }
 }
 

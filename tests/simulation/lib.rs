@@ -11,6 +11,7 @@ pub mod copies;
 pub mod counters;
 pub mod crowds;
 pub mod fault;
+pub mod large_writes;
 pub mod leases;
 pub mod ledger;
 pub mod lists;

@@ -53,6 +53,7 @@ use super::crowds::Crowds;
 use super::fault::{
     Crash, FIRST_OF_LIVENESS, FIRST_SEAT, Fault, KEYS, Plan, ReadNodes, Scenario, What, has_patient_clients,
 };
+use super::large_writes::{KIB_APPLY_MS, LargeWrites};
 use super::locks::{self, Locks};
 use super::net::{CLIENTS, LinkState, Net};
 use super::reverts::{self, Reverts};
@@ -217,6 +218,7 @@ impl Run {
     }
 
     async fn play(&mut self, plan: &Plan) {
+        self.cluster.slow_large_entries(KIB_APPLY_MS);
         for id in self.cluster.ids() {
             self.cluster.start(id);
         }
@@ -242,6 +244,7 @@ impl Run {
         let (counters, crowds) = (Counters::start(&target), Crowds::start(&target));
         let (seats, reverts) = (Seats::start(&target), Reverts::start(&target));
         let sales = Sales::start(&target);
+        let large_writes = LargeWrites::start(&target);
         // Their keyspace adds two shards, and nearly doubles the time of a run.
         if self.seed % 100 < 10 {
             self.cluster.lists.start();
@@ -300,7 +303,11 @@ impl Run {
         standby.stop().await.into_iter().for_each(|violation| self.watch.report(violation));
         locks.stop().into_iter().chain(weak_reads.stop()).for_each(|violation| self.watch.report(violation));
         counters.stop().into_iter().chain(crowds.stop()).for_each(|violation| self.watch.report(violation));
-        sales.stop().into_iter().for_each(|violation| self.watch.report(violation));
+        sales
+            .stop()
+            .into_iter()
+            .chain(large_writes.stop())
+            .for_each(|violation| self.watch.report(violation));
         self.cluster.lists.stop().into_iter().for_each(|violation| self.watch.report(violation));
         let history = mix.stop().await;
         let sums = bank.stop().await.into_iter();

@@ -12,6 +12,7 @@ mod contention;
 mod etcd_leases;
 mod expiry;
 mod history;
+mod large_work;
 mod levels;
 mod moving_leaders;
 mod overload;

@@ -45,6 +45,7 @@ const SIZES: Sizes = Sizes {
     flush_ms: 0,
     has_buffer: false,
     has_tiny_lists: false,
+    kib_apply_ms: 0,
 };
 
 pub struct TestCluster(Cluster);
