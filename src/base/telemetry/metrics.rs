@@ -36,6 +36,7 @@ struct Handles {
     log_batch_records: Histogram,
     log_batch_bytes: Histogram,
     entry_requests: Histogram,
+    large_write_wait: Histogram,
     proposals: Vec<Counter>,
     apply_batch_entries: Histogram,
     leader_changes: Counter,
@@ -67,6 +68,7 @@ static HANDLES: LazyLock<Handles> = LazyLock::new(|| Handles {
     log_batch_records: metrics::histogram!(LOG_BATCH_RECORDS),
     log_batch_bytes: metrics::histogram!(LOG_BATCH_BYTES),
     entry_requests: metrics::histogram!(ENTRY_REQUESTS),
+    large_write_wait: metrics::histogram!(LARGE_WRITE_WAIT),
     proposals: ProposalOutcome::ALL
         .iter()
         .map(|outcome| metrics::counter!(PROPOSALS, "outcome" => outcome.as_str()))
@@ -155,6 +157,12 @@ pub fn log_synced(took: Duration, records: usize, bytes: usize) {
 pub fn entry_proposed(requests: usize) {
     let Some(handles) = handles() else { return };
     handles.entry_requests.record(requests as f64);
+}
+
+/// Records how long a large write or step has waited before it got a log entry.
+pub fn large_write_waited(waited: Duration) {
+    let Some(handles) = handles() else { return };
+    handles.large_write_wait.record(waited);
 }
 
 /// Records the result of a proposal.

@@ -9,6 +9,7 @@ pub(super) const LOG_SYNC_DURATION: &str = "quorate_log_sync_duration_seconds";
 pub(super) const LOG_BATCH_RECORDS: &str = "quorate_log_batch_records";
 pub(super) const LOG_BATCH_BYTES: &str = "quorate_log_batch_bytes";
 pub(super) const ENTRY_REQUESTS: &str = "quorate_entry_requests";
+pub(super) const LARGE_WRITE_WAIT: &str = "quorate_large_write_wait_seconds";
 pub(super) const PROPOSALS: &str = "quorate_proposals_total";
 pub(super) const APPLY_BATCH_ENTRIES: &str = "quorate_apply_batch_entries";
 pub(super) const APPLY_LAG: &str = "quorate_apply_lag_entries";
@@ -116,6 +117,12 @@ pub(super) const DECLARED: &[Declared] = &[
         "Bytes in one sync of the write-ahead log.",
     ),
     Declared(ENTRY_REQUESTS, Kind::Histogram(COUNTS), Unit::Count, "Client writes in one log entry."),
+    Declared(
+        LARGE_WRITE_WAIT,
+        Kind::Histogram(SECONDS),
+        Unit::Seconds,
+        "Time that a large write has waited at its leader before it got a log entry. Small writes pass it meanwhile.",
+    ),
     Declared(
         PROPOSALS,
         Kind::Counter,
