@@ -384,7 +384,7 @@ async fn a_held_lock_and_an_unknown_outcome_have_different_exit_codes() {
 #[tokio::test(start_paused = true)]
 async fn delete_removes_a_key_or_a_range_and_prints_the_number_of_keys() {
     let cluster = Cluster::new();
-    for number in 0..25_000 {
+    for number in 0..2_500 {
         cluster.store(format!("p/{number:05}"), "v");
     }
     cluster.store("q", "v");
@@ -392,9 +392,9 @@ async fn delete_removes_a_key_or_a_range_and_prints_the_number_of_keys() {
     assert_eq!(run_command(&cluster, &["delete", "q"]).await.out(), "nothing changed\n");
     let result = run_command(&cluster, &["delete", "--prefix", "p/", "-o", "json"]).await;
     let undo = format!(
-        "{PINNED} revert --prefix p/ --undo-delete 111411200000025007,111411200000025009,111411200000025011"
+        "{PINNED} revert --prefix p/ --undo-delete 111411200000002507,111411200000002509,111411200000002511"
     );
-    assert_eq!(result.json(), json!({ "deleted": 25_000, "before": "111411200000025006", "undo": undo }));
+    assert_eq!(result.json(), json!({ "deleted": 2_500, "before": "111411200000002506", "undo": undo }));
     assert!(cluster.state().data.is_empty());
 }
 

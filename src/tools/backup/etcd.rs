@@ -15,11 +15,13 @@ use futures::TryStreamExt;
 use quorate_api::error::Result;
 use quorate_api::etcd::{command, names};
 use quorate_base::types::keyspace::{Keyspace, KeyspaceName};
-use quorate_base::types::request::{Condition, DELETE_RANGE_KEYS_MAX, Operation};
+use quorate_base::types::request::{Condition, Operation};
 use quorate_base::types::standby::OWN_STATE;
 use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_client::Kv;
 use quorate_client::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
+
+use crate::backup::restorer::DELETION_STEP_KEYS;
 
 /// Whether the cluster has revisions, which a restore would set back.
 pub async fn has_revisions(kv: &Kv, keyspace: &Keyspace) -> Result<bool> {
@@ -70,7 +72,7 @@ async fn remove_unfinished_copy(kv: &Kv, keyspace: &Keyspace) -> Result<()> {
     for copied in [names::records(&KeyRange::ALL), names::leases(), names::all_attachments()] {
         let mut range = keyspace.stored_range(&copied);
         while let Some(resume) =
-            kv.delete_range(range.clone(), DELETE_RANGE_KEYS_MAX, WriteOptions::default()).await?.resume
+            kv.delete_range(range.clone(), DELETION_STEP_KEYS, WriteOptions::default()).await?.resume
         {
             range.start = resume;
         }

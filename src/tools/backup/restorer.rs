@@ -23,6 +23,8 @@ use crate::backup::window::Window;
 
 /// Time limit of a request, for all attempts. Longer than any failover.
 pub const WAIT: Duration = Duration::from_secs(60);
+/// Keys in one step of a range deletion. Other writes of the shard wait while a step is applied.
+pub const DELETION_STEP_KEYS: u32 = 1_000;
 /// The pause before a write to a full keyspace is repeated. Nodes report sizes every second.
 const FULL_PAUSE: Duration = Duration::from_millis(500);
 /// Most records in one write.

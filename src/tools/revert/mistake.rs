@@ -14,13 +14,15 @@ use quorate_base::types::request::KeyVersion;
 use quorate_base::types::{KeyRange, Timestamp};
 
 use crate::revert::difference::{Difference, Omission, Rules, is_expiry, is_preserved};
-
-/// More versions would make a command too long to copy.
-const LISTED_MAX: usize = 16;
+use crate::revert::steps::DeletionSteps;
 
 /// A command that is undone.
 pub enum Mistake {
-    Deletion(Versions),
+    Deletion {
+        versions: Versions,
+        /// Tell its own versions in a span from those of other clients.
+        steps: Option<DeletionSteps>,
+    },
     Import {
         records: Arc<ImportedRecords>,
         /// The version of its last write, if that is known.
@@ -33,7 +35,7 @@ impl Mistake {
     pub(super) fn excludes(&self, present: &KeyVersion) -> bool {
         match self {
             // Its undo only creates keys.
-            Mistake::Deletion(_) => false,
+            Mistake::Deletion { .. } => false,
             Mistake::Import { records, .. } => {
                 present.value.as_ref().is_some_and(|value| !records.contains(&present.key, value))
             }
@@ -42,11 +44,14 @@ impl Mistake {
 
     fn has_made(&self, change: &KeyVersion) -> bool {
         match (self, &change.value) {
-            (Mistake::Deletion(versions), None) => versions.contains(change.version),
+            (Mistake::Deletion { versions, steps }, None) => {
+                versions.contains(change.version)
+                    && steps.as_ref().is_none_or(|steps| steps.may_have_made(&change.key, change.version))
+            }
             (Mistake::Import { records, until }, Some(value)) => {
                 until.is_none_or(|until| change.version <= until) && records.contains(&change.key, value)
             }
-            (Mistake::Deletion(_), Some(_)) | (Mistake::Import { .. }, None) => false,
+            (Mistake::Deletion { .. }, Some(_)) | (Mistake::Import { .. }, None) => false,
         }
     }
 }
@@ -66,10 +71,17 @@ impl Versions {
     /// `None` without steps. `is_complete` is false if a further step has an unknown outcome.
     pub fn of_steps(steps: BTreeSet<Timestamp>, is_complete: bool) -> Option<Versions> {
         let first = *steps.first()?;
-        if is_complete && steps.len() <= LISTED_MAX {
-            return Some(Versions::Listed(steps));
+        Some(if is_complete { Versions::Listed(steps) } else { Versions::Span { first, last: None } })
+    }
+
+    /// The shortest span that has all versions.
+    pub fn span(&self) -> Versions {
+        match self {
+            Versions::Listed(steps) => {
+                Versions::Span { first: self.before().plus(1), last: steps.last().copied() }
+            }
+            Versions::Span { .. } => self.clone(),
         }
-        Some(Versions::Span { first, last: steps.last().copied().filter(|_| is_complete) })
     }
 
     /// The last timestamp before all steps.
@@ -198,7 +210,7 @@ impl<'a> KeyTrace<'a> {
     pub(super) fn difference(self, initial: Option<KeyVersion>, rules: Rules) -> Difference {
         let (Some(made), Some(newest)) = (self.made, self.newest) else {
             return match self.mistake {
-                Mistake::Deletion(_) => Difference::None,
+                Mistake::Deletion { .. } => Difference::None,
                 // The record may have been edited since the import.
                 Mistake::Import { .. } => Difference::LeftOut(Omission::OtherWrite),
             };
@@ -254,12 +266,13 @@ mod tests {
     }
 
     #[test]
-    fn many_steps_and_an_unknown_one_become_a_span() {
-        for (count, is_complete, text, contained) in
-            [(3, true, "2,4,6", 3), (17, true, "2..34", 33), (3, false, "2..", 98)]
+    fn a_span_has_the_versions_between_the_steps_and_no_end_after_an_unknown_one() {
+        for (is_complete, is_span, text, contained) in
+            [(true, false, "2,4,6", 3), (true, true, "2..6", 5), (false, false, "2..", 98)]
         {
-            let steps = (1..=count).map(|step| Timestamp(2 * step)).collect();
+            let steps = (1..=3).map(|step| Timestamp(2 * step)).collect();
             let versions = Versions::of_steps(steps, is_complete).unwrap();
+            let versions = if is_span { versions.span() } else { versions };
 
             assert_eq!(versions.to_string(), text);
             assert_eq!(versions.before(), Timestamp(1));

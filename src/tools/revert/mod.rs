@@ -6,6 +6,7 @@
 //! [`trace()`] makes a plan from the history instead, to undo one [`Mistake`] and no other write.
 
 mod difference;
+mod steps;
 mod mistake;
 mod disk_reserve;
 mod plan;
@@ -18,5 +19,6 @@ pub use difference::{Action, Counts, Omission, Planned, Rules};
 pub use disk_reserve::reserve_bytes;
 pub use mistake::{ImportedRecords, Mistake, Versions, digest};
 pub use plan::Plan;
+pub use steps::{DeletionStep, DeletionSteps};
 pub use trace::{changes, trace};
 pub use writer::{Reverted, Writer};

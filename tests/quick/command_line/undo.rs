@@ -210,6 +210,33 @@ async fn the_printed_command_leaves_exactly_the_writes_of_other_clients() {
 }
 
 #[tokio::test]
+async fn the_undo_of_a_deletion_with_many_steps_is_short_and_exact() {
+    for seed in 0..SEEDS {
+        let mut workload = Workload::start(seed).await;
+        workload.write_as_clients(10 * KEYS);
+        for number in (0..KEYS).filter(|number| number % 7 != 5) {
+            workload.cluster.split(workload.stored(&format!("{PREFIX}{number:02}")));
+        }
+        let mut words = vec!["delete".to_owned(), format!("--prefix={PREFIX}")];
+        words.extend(workload.keyspace.iter().map(|keyspace| format!("--keyspace={}", keyspace.name)));
+        let printed = workload.run_among_clients(&words, "").await;
+
+        let undo = printed_command(&printed, "to get them back").unwrap();
+        assert!(undo.concat().len() < 400, "seed {seed}: {undo:?}");
+        let run = run_words(&workload.cluster, &undo, &["--yes"], "").await;
+        assert_eq!((run.code, workload.needed_actions()), (0, BTreeMap::new()), "seed {seed}: {undo:?}");
+
+        if let [.., option, file] = &undo[..]
+            && option == "--steps"
+        {
+            std::fs::remove_file(file).unwrap();
+            let refused = run_words(&workload.cluster, &undo, &["--yes"], "").await;
+            assert!(refused.code == 3 && refused.err.contains("leave out --steps"), "{}", refused.err);
+        }
+    }
+}
+
+#[tokio::test]
 async fn the_printed_command_keeps_later_puts_when_it_needs_backups() {
     for seed in 0..SEEDS {
         let place = Place::new();

@@ -3,7 +3,7 @@
 use quorate::error::{Error, Result};
 use quorate::types::KeyRange;
 use quorate::types::keyspace::{Definition, Keyspace, KeyspaceName, Layout};
-use quorate::types::request::{KeyCondition, KeyValue, Mutation, Requirement, WriteKind};
+use quorate::types::request::{KeyCondition, KeyValue, Mutation, Requirement, WriteAnswer, WriteKind};
 use quorate::wire::request::{
     Get, KeyRequest, KeyResponse, KeyspaceRequest, Page, Request, Response, Scan, Unordered,
 };
@@ -66,7 +66,7 @@ impl State {
                     WriteKind::Range { range, .. } => {
                         *range = all(range);
                         if let Some(resume) = &within.resume {
-                            range.start = resume.clone();
+                            range.start = keyspace.with_prefix(resume);
                         }
                     }
                     WriteKind::Keys { conditions, operations } => {
@@ -101,8 +101,11 @@ impl State {
     }
 
     /// Translates the answer to the keys of the keyspace. Pages are read completely at once.
-    pub(super) fn of_keyspace(&self, within: &KeyspaceRequest, response: Response) -> Result<Response> {
+    pub(super) fn of_keyspace(&self, within: &KeyspaceRequest, mut response: Response) -> Result<Response> {
         let keyspace = self.keyspace(&within.keyspace)?;
+        if let Response::Keys(KeyResponse::Write(WriteAnswer::Done { resume, .. }, _)) = &mut response {
+            *resume = resume.as_ref().and_then(|stored| keyspace.strip_prefix(stored));
+        }
         let Response::Keys(KeyResponse::Scan(page)) = response else {
             return Ok(response);
         };

@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -11,12 +12,14 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use quorate_api::error::Effect;
-use quorate_base::types::request::{DELETE_RANGE_KEYS_MAX, Operation};
+use quorate_base::types::request::Operation;
 use quorate_base::types::{KeyRange, Timestamp};
 use quorate_client::Kv;
 use quorate_client::kv::WriteOptions;
 
+use crate::backup::restorer::DELETION_STEP_KEYS;
 use crate::commands::common::context::{Context, until_interrupted};
+use crate::commands::common::environment::temporary_directory;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
@@ -25,19 +28,21 @@ use crate::commands::data::keys::{
     EncodingArgs, Expected, KeyspaceArgs, RangeArgs, RetryArgs, failure_of_unrepeatable, print_conditional,
     print_written,
 };
-use crate::revert::Versions;
+use crate::revert::{DeletionStep, DeletionSteps, Versions};
 
 /// Time limit of each step of a range deletion. A large node with sled pauses for many seconds when its buffer is full.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long Ctrl-C waits for the running step, whose version the undo needs.
 const LAST_STEP_WAIT: Duration = Duration::from_secs(2);
+/// More versions would make a command too long to copy.
+const LISTED_MAX: usize = 16;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Deleting a key that does not exist succeeds. An empty --prefix, or an empty --start without --end,
 is refused: use --all to delete every key. After the deletion of a range, standard error has the
 last moment before it, and the command that gets the keys back. With -o json, these are the fields
-before and undo.
+before and undo. After a long deletion, that command names a file in TMPDIR or /var/tmp.
 
 Example:
   quorate delete greeting
@@ -117,48 +122,81 @@ async fn delete_range(args: DeleteArgs, context: &Context) -> Result<(), Failure
         with_progress(delete_until_interrupted(&kv, &range, deadline, &deletion), progress, context).await;
 
     let Deletion { keys, steps, has_unknown_step, .. } = deletion.take();
-    let versions = Versions::of_steps(steps, !has_unknown_step);
-    let undo = versions.as_ref().map(|versions| undo_command(&args, versions, context));
-    if let (Some(versions), Some(undo)) = (&versions, &undo) {
-        note_undo(versions, undo, context);
+    let undo = Undo::prepare(steps, has_unknown_step, context);
+    let command = undo.as_ref().map(|undo| undo.command(&args, context));
+    if let (Some(undo), Some(command)) = (&undo, &command) {
+        undo.note(command, context);
     }
 
     let when = format!("after {} were deleted (it is safe to repeat the command)", counted(keys, "key"));
     done.map_err(|failure| failure.of_several_requests().with_context(when))?;
 
-    let before = versions.map(|versions| text::timestamp(versions.before()));
-    context
-        .print_result(json!({ "deleted": keys, "before": before, "undo": undo }), &format!("deleted {keys}"))
+    let before = undo.map(|undo| text::timestamp(undo.versions.before()));
+    context.print_result(
+        json!({ "deleted": keys, "before": before, "undo": command }),
+        &format!("deleted {keys}"),
+    )
 }
 
-fn undo_command(args: &DeleteArgs, versions: &Versions, context: &Context) -> String {
-    let mut flags = Vec::from_iter(args.keyspace.keyspace.iter().map(|name| ("keyspace", name.to_string())));
-    flags.extend(args.range.flags());
-    flags.push(("undo-delete", versions.to_string()));
-
-    let all = if args.all { " --all" } else { "" };
-    context.command(&format!("revert{all}{}", args.encoding.flag()), &flags)
+/// What `revert` needs to find the writes of a deletion.
+struct Undo {
+    versions: Versions,
+    steps_file: Option<PathBuf>,
 }
 
-fn note_undo(versions: &Versions, command: &str, context: &Context) {
-    let date = versions.before().date();
-    let before = text::timestamp(versions.before());
-    context.note(&format!("the keys existed until {date}; for 10 minutes, read them with --at {before}"));
+impl Undo {
+    /// Saves the steps if they are many. `None` if no key is known to be deleted.
+    fn prepare(steps: Vec<DeletionStep>, has_unknown_step: bool, context: &Context) -> Option<Undo> {
+        // Each shard has its own timestamps, so a later step can have a lower one.
+        let versions = steps.iter().filter_map(|step| step.version);
+        let versions: BTreeSet<Timestamp> = versions.filter(|version| *version != Timestamp::ZERO).collect();
+        let is_short = versions.len() <= LISTED_MAX;
+        let versions = Versions::of_steps(versions, !has_unknown_step)?;
+        if is_short {
+            return Some(Undo { versions, steps_file: None });
+        }
 
-    let others = match versions {
-        Versions::Listed(_) => "",
-        Versions::Span { last: Some(_), .. } => ", with those that clients have deleted at the same time",
-        Versions::Span { last: None, .. } => ", with those that clients have deleted since then",
-    };
-    context.note(&format!("to get them back{others}: {command}"));
+        let directory = temporary_directory();
+        match DeletionSteps::new(steps, has_unknown_step).save(&directory) {
+            Ok(file) => Some(Undo { versions: versions.span(), steps_file: Some(file) }),
+            Err(error) => {
+                let directory = directory.display();
+                context.note(&format!(
+                    "warning: cannot save the steps for a short undo in {directory}: {error}"
+                ));
+                Some(Undo { versions, steps_file: None })
+            }
+        }
+    }
+
+    fn command(&self, args: &DeleteArgs, context: &Context) -> String {
+        let mut flags =
+            Vec::from_iter(args.keyspace.keyspace.iter().map(|name| ("keyspace", name.to_string())));
+        flags.extend(args.range.flags());
+        flags.push(("undo-delete", self.versions.to_string()));
+        flags.extend(self.steps_file.iter().map(|file| ("steps", file.display().to_string())));
+
+        let all = if args.all { " --all" } else { "" };
+        context.command(&format!("revert{all}{}", args.encoding.flag()), &flags)
+    }
+
+    fn note(&self, command: &str, context: &Context) {
+        let date = self.versions.before().date();
+        let before = text::timestamp(self.versions.before());
+        context.note(&format!("the keys existed until {date}; for 10 minutes, read them with --at {before}"));
+
+        let is_open = matches!(self.versions, Versions::Span { last: None, .. });
+        let others = if is_open { ", with those that clients have deleted since then" } else { "" };
+        context.note(&format!("to get them back{others}: {command}"));
+    }
 }
 
 /// What the steps of a range deletion have done.
 #[derive(Debug, Default)]
 struct Deletion {
     keys: u64,
-    /// The versions of the steps that have deleted keys. Each shard has its own timestamps, so a later step can have a lower one.
-    steps: BTreeSet<Timestamp>,
+    /// The answered steps. One that has deleted nothing has the version `ZERO`.
+    steps: Vec<DeletionStep>,
     /// Whether one more step may have deleted keys.
     has_unknown_step: bool,
     /// No further step begins.
@@ -192,15 +230,14 @@ async fn delete_in_steps(
     let mut resume = None;
     while !deletion.borrow().is_interrupted {
         deletion.borrow_mut().has_unknown_step = true;
-        let step = kv.delete_range_with_version(range.clone(), resume, DELETE_RANGE_KEYS_MAX, options).await;
+        let step = kv.delete_range_with_version(range.clone(), resume, DELETION_STEP_KEYS, options).await;
 
         let mut deletion = deletion.borrow_mut();
         deletion.has_unknown_step = step.as_ref().is_err_and(|error| error.effect() == Effect::Unknown);
         let (page, version) = step?;
         deletion.keys += u64::from(page.deleted);
-        if page.deleted > 0 {
-            deletion.steps.insert(version);
-        }
+        let version = if page.deleted > 0 { version } else { Timestamp::ZERO };
+        deletion.steps.push(DeletionStep { version: Some(version), end: page.resume.clone() });
 
         resume = page.resume;
         if resume.is_none() {

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::fs::File;
 use std::io;
 use std::io::Read;
+use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -24,13 +25,18 @@ use crate::commands::common::render::counted;
 use crate::commands::copies::lines;
 use crate::commands::past::revert_source::Comparer;
 use crate::commands::past::selection::Selection;
-use crate::revert::{Comparison, ImportedRecords, Mistake, Plan, Versions, changes, state_at, trace};
+use crate::revert::{
+    Comparison, DeletionSteps, ImportedRecords, Mistake, Plan, Versions, changes, state_at, trace,
+};
 
 #[derive(Debug, Args)]
 pub(super) struct MistakeArgs {
     /// Undo only the range deletion that has printed these versions. Replaces --to
     #[arg(long, value_name = "VERSIONS", value_parser = parse_versions, conflicts_with_all = ["to", "only_missing", "undo_import", "until"])]
     pub(super) undo_delete: Option<Versions>,
+    /// The file in which that deletion has listed its steps. Without it, a span of versions also has the deletions of other clients
+    #[arg(long, value_name = "FILE", requires = "undo_delete")]
+    steps: Option<String>,
     /// Undo only the import of this file, which began after --to; - reads standard input
     #[arg(long, value_name = "FILE", conflicts_with = "only_missing")]
     pub(super) undo_import: Option<String>,
@@ -44,6 +50,7 @@ impl MistakeArgs {
     pub(super) fn flags(&self) -> Vec<(&'static str, String)> {
         let flags = [
             ("undo-delete", self.undo_delete.as_ref().map(Versions::to_string)),
+            ("steps", self.steps.clone()),
             ("undo-import", self.undo_import.clone()),
             ("until", self.until.map(|until| until.to_string())),
         ];
@@ -61,7 +68,8 @@ impl MistakeArgs {
         context: &Context,
     ) -> Result<Option<Mistake>, Failure> {
         let Some(file) = &self.undo_import else {
-            return Ok(self.undo_delete.clone().map(Mistake::Deletion));
+            let steps = self.steps.as_deref().map(|file| load_steps(file, selection)).transpose()?;
+            return Ok(self.undo_delete.clone().map(|versions| Mistake::Deletion { versions, steps }));
         };
 
         let source = open(file, context)?;
@@ -88,6 +96,19 @@ fn parse_versions(text: &str) -> Result<Versions, String> {
         Some(number) => Err(format!("{number} is not a whole version; copy the command again")),
         None => Ok(versions),
     }
+}
+
+fn load_steps(file: &str, selection: &Selection) -> Result<DeletionSteps, Failure> {
+    let steps = DeletionSteps::load(Path::new(file)).map_err(|error| {
+        Failure::bad_input(format!(
+            "{file}: {error}; nothing was changed; run this where the deletion ran, or leave out --steps: then the keys \
+             that clients have deleted at the same time return too"
+        ))
+    })?;
+    Ok(match &selection.keyspace {
+        Some(keyspace) => steps.within(keyspace),
+        None => steps,
+    })
 }
 
 fn open(file: &str, context: &Context) -> Result<Box<dyn Read + Send>, Failure> {
@@ -160,7 +181,7 @@ pub(super) async fn plan_undo(
 
 fn not_found(mistake: &Mistake) -> Failure {
     let reason = match mistake {
-        Mistake::Deletion(_) => "none of the selected keys was deleted with these versions",
+        Mistake::Deletion { .. } => "none of the selected keys was deleted with these versions",
         Mistake::Import { .. } => "none of these records was stored at that time",
     };
     Failure::not_found(format!(
