@@ -41,7 +41,6 @@ mod changes;
 pub mod state;
 pub mod versions;
 pub mod proof;
-pub mod window;
 pub mod restorer;
 pub mod lifetimes;
 pub mod finished;

@@ -5,11 +5,9 @@
 
 use std::collections::VecDeque;
 use std::ops::AddAssign;
-use std::sync::Arc;
 use std::time::Duration;
 
-use futures::TryStreamExt;
-use futures::stream::FuturesUnordered;
+use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep};
 
 use quorate_api::error::{Error, Result};
@@ -18,8 +16,6 @@ use quorate_base::types::request::{Condition, KeyVersion};
 use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_client::Kv;
 use quorate_client::kv::{Outcome, ScanOptions, WriteOptions};
-
-use crate::backup::window::Window;
 
 /// Time limit of a request, for all attempts. Longer than any failover.
 pub const WAIT: Duration = Duration::from_secs(60);
@@ -31,6 +27,8 @@ const FULL_PAUSE: Duration = Duration::from_millis(500);
 const BATCH_RECORDS_MAX: usize = 256;
 /// Most bytes of keys and values in one write, unless it has a single record.
 const BATCH_BYTES_MAX: usize = 512 * 1024;
+/// Concurrent writes of one call. A restore and a revert make eight calls at once, which fills a link with 100 ms round trip.
+const WRITES_AT_ONCE: usize = 8;
 
 /// What happened to some records.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -57,24 +55,18 @@ pub struct Replacement {
 }
 
 /// Stores the records whose keys are absent. The records must be in key order.
-pub async fn store_absent(kv: Kv, window: Arc<Window>, records: Vec<KeyVersion>) -> Result<Stored> {
+pub async fn store_absent(kv: Kv, records: Vec<KeyVersion>) -> Result<Stored> {
     let total = records.len() as u64;
     let absent = absent(&kv, records, WAIT).await?;
-    let stored = (absent.len() - replace(&kv, &window, absent, Duration::ZERO).await?.len()) as u64;
+    let stored = (absent.len() - replace(&kv, absent, Duration::ZERO).await?.len()) as u64;
     Ok(Stored { stored, skipped: total - stored })
 }
 
 /// Makes replacements in concurrent writes. They must be in key order. Returns the keys that were not as expected.
 /// Each write to a full keyspace is repeated for `space_wait`.
-pub async fn replace(
-    kv: &Kv,
-    window: &Window,
-    replacements: Vec<Replacement>,
-    space_wait: Duration,
-) -> Result<Vec<Key>> {
-    let batches = batches(kv, replacements).into_iter();
-    let writes = batches.map(|batch| window.run(store(kv, batch, space_wait)));
-    writes.collect::<FuturesUnordered<_>>().try_concat().await
+pub async fn replace(kv: &Kv, replacements: Vec<Replacement>, space_wait: Duration) -> Result<Vec<Key>> {
+    let writes = stream::iter(batches(kv, replacements)).map(|batch| store(kv, batch, space_wait));
+    writes.buffer_unordered(WRITES_AT_ONCE).try_concat().await
 }
 
 /// Like [`replace`], usually in one write.

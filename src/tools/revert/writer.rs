@@ -16,7 +16,6 @@ use quorate_client::kv::{ReadOptions, WriteOptions};
 use quorate_client::{Admin, Kv};
 
 use crate::backup::restorer::{Replacement, WAIT, replace};
-use crate::backup::window::Window;
 use crate::revert::difference::{Action, Counts, Planned};
 
 /// How long a write waits for space in a full keyspace. Nodes learn of freed space only with the next reports of sizes.
@@ -25,7 +24,6 @@ const SPACE_WAIT: Duration = Duration::from_secs(30);
 pub struct Writer {
     kv: Kv,
     admin: Admin,
-    window: Window,
     /// Keys that have changed after this timestamp are skipped.
     unchanged_since: Timestamp,
     /// The time of the cluster at `began`.
@@ -47,7 +45,7 @@ impl Writer {
     /// `now` is the timestamp of the comparison, which must just have been chosen. `unchanged_since` is that of an earlier one.
     pub fn new(kv: Kv, admin: Admin, now: Timestamp, unchanged_since: Option<Timestamp>) -> Writer {
         let unchanged_since = unchanged_since.unwrap_or(now);
-        Writer { kv, admin, window: Window::default(), unchanged_since, now, began: Instant::now() }
+        Writer { kv, admin, unchanged_since, now, began: Instant::now() }
     }
 
     pub fn unchanged_since(&self) -> Timestamp {
@@ -89,7 +87,7 @@ impl Writer {
 
         let unchanged = batch.iter().filter(|it| !reverted.skipped.contains(it.key()));
         let replacements = unchanged.map(|it| self.with_rest_of_ttl(it.replacement.clone())).collect();
-        reverted.skipped.extend(replace(&self.kv, &self.window, replacements, SPACE_WAIT).await?);
+        reverted.skipped.extend(replace(&self.kv, replacements, SPACE_WAIT).await?);
 
         let written = batch.iter().filter(|it| !reverted.skipped.contains(it.key()));
         written.for_each(|it| reverted.counts.count(it.action()));

@@ -13,7 +13,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::FuturesUnordered;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::task::JoinSet;
 
@@ -32,15 +31,16 @@ use quorate_client::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
 use quorate_client::{Admin, Kv, Sender};
 
 use crate::backup::etcd;
-use crate::backup::window::Window;
 use crate::standby::source::OWN_READ;
 
 /// Most keys in one write.
 const BATCH_KEYS_MAX: usize = 256;
 /// Most bytes of keys and values in one write, unless it has a single key.
 const BATCH_BYTES_MAX: usize = 512 * 1024;
+/// Concurrent writes of one part. They have different keys, so their order does not matter.
+const WRITES_AT_ONCE: usize = 16;
 const RAISES_AT_ONCE: usize = 8;
-/// Parts of a round that are stored in the background. One fills the window while the other ends. Full: the next one waits.
+/// Parts of a round that are stored in the background. One keeps the standby busy while the other ends. Full: the next one waits.
 const PARTS_AT_ONCE: usize = 2;
 
 /// The key and version that a write requires, and its operations.
@@ -71,7 +71,6 @@ pub struct Target {
     marks: BTreeMap<KeyspaceName, Timestamp>,
     /// The highest version that this process has written.
     written: Timestamp,
-    window: Arc<Window>,
     /// The parts of this round from [`Target::store_in_background`]. Each returns its highest version.
     parts: JoinSet<Result<Timestamp>>,
 }
@@ -88,7 +87,6 @@ impl Target {
             claimed: Timestamp::MAX,
             marks: BTreeMap::new(),
             written: Timestamp::ZERO,
-            window: Arc::default(),
             parts: JoinSet::new(),
         }
     }
@@ -217,7 +215,7 @@ impl Target {
     /// Stores changes of the source, at most one for each key. Afterwards all earlier changes are stored too.
     pub async fn store(&mut self, changes: Vec<KeyVersion>) -> Result<()> {
         let batches = self.prepare(changes).await?;
-        let version = write_all(self.kv.clone(), Arc::clone(&self.window), batches).await?;
+        let version = write_all(self.kv.clone(), batches).await?;
         self.written = self.written.max(version);
         self.wait_for_parts(0).await
     }
@@ -228,7 +226,7 @@ impl Target {
         let batches = self.prepare(changes).await?;
         if !batches.is_empty() {
             self.wait_for_parts(PARTS_AT_ONCE - 1).await?;
-            self.parts.spawn(write_all(self.kv.clone(), Arc::clone(&self.window), batches));
+            self.parts.spawn(write_all(self.kv.clone(), batches));
         }
         Ok(())
     }
@@ -384,9 +382,8 @@ impl Target {
 }
 
 /// Returns the highest version of the writes.
-async fn write_all(kv: Kv, window: Arc<Window>, batches: Vec<Batch>) -> Result<Timestamp> {
-    let writes: FuturesUnordered<_> =
-        batches.into_iter().map(|batch| window.run(write(&kv, batch))).collect();
+async fn write_all(kv: Kv, batches: Vec<Batch>) -> Result<Timestamp> {
+    let writes = stream::iter(batches).map(|batch| write(&kv, batch)).buffer_unordered(WRITES_AT_ONCE);
     let versions: Vec<Timestamp> = writes.try_collect().await?;
     Ok(versions.into_iter().fold(Timestamp::ZERO, Timestamp::max))
 }

@@ -80,3 +80,14 @@ async fn a_round_waits_for_a_delayed_write_of_an_earlier_part_while_later_parts_
     let last = state.versions.iter().rfind(|(key, _)| key.starts_with(b"k")).unwrap();
     assert!(state.data.contains_key(b"k0000".as_slice()) && last.0 < "k0256", "{last:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_import_of_large_values_has_about_4_mib_in_progress() {
+    let cluster = Cluster::new();
+    let line = |number| json!({ "key": format!("k{number}"), "value": "v".repeat(512 * 1024) }).to_string();
+    let all = Vec::from_iter((0..30).map(line)).join("\n");
+
+    let result = run_with_stdin(&cluster, &["import", "-"], all.as_bytes()).await;
+    assert_eq!((result.code, cluster.state().data.len()), (0, 30), "{}", result.err);
+    assert!(cluster.state().busiest <= 8, "{}", cluster.state().busiest);
+}

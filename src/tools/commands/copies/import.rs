@@ -11,7 +11,6 @@ use std::io;
 use std::io::Read;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
@@ -25,13 +24,13 @@ use tokio::time::{Instant, interval, sleep_until};
 
 use quorate_api::error::{Advice, Effect, Error};
 use quorate_base::types::command::shell_word;
+use quorate_base::types::cost::KEY_COST;
 use quorate_base::types::keyspace::{Keyspace, KeyspaceName, in_etcd_keyspace};
 use quorate_base::types::{Key, Timestamp};
 use quorate_client::Kv;
 use quorate_client::batches::{Batch, Batches, Entry};
 use quorate_client::kv::{Outcome, WriteOptions};
 
-use crate::backup::window::Window;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{EXIT_ERROR, Failure, Retry};
 use crate::commands::common::progress::Progress;
@@ -49,6 +48,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const GROUPS_WAITING_MAX: usize = 4;
 /// Records that are mapped but not in a batch. Full: mapping waits.
 const RECORDS_WAITING_MAX: usize = 64;
+/// The cost of the writes in progress. It fills a link with 100 ms round trip. Full: further writes wait.
+const COST_IN_PROGRESS_MAX: usize = 4 * 1024 * 1024;
 /// With a rate, the records of half a second are in progress, or this many. They arrive at once when a stalled cluster
 /// continues.
 const BURST_RECORDS_MIN: u64 = 256;
@@ -85,7 +86,7 @@ Example:
   quorate import users.jsonl --dry-run
   quorate import users.jsonl
   quorate import orders.jsonl --keyspace orders
-  quorate import users.jsonl --rate 500 --from-line 1201
+  quorate import users.jsonl --from-line 1201
   zcat users.jsonl.gz | quorate import -")]
 pub struct ImportArgs {
     /// File to read; - reads standard input
@@ -331,9 +332,13 @@ fn ttl_warning(item: &Item<Result<Line, String>>) -> Option<String> {
 /// A batch with the result of its write.
 type Stored = (Batch, Result<Outcome, Error>);
 
-async fn store(kv: Kv, window: Arc<Window>, batch: Batch) -> Stored {
+fn cost_of(batch: &Batch) -> usize {
+    batch.entries.iter().map(|entry| entry.key.len() + entry.value.len() + KEY_COST).sum()
+}
+
+async fn store(kv: Kv, batch: Batch) -> Stored {
     let puts = batch.entries.iter().map(Entry::put).collect();
-    let written = window.run(kv.write(Vec::new(), puts, WriteOptions::default())).await;
+    let written = kv.write(Vec::new(), puts, WriteOptions::default()).await;
     (batch, written.map(|written| written.outcome))
 }
 
@@ -388,8 +393,8 @@ struct Import<'a> {
     slot: Instant,
     /// The records that are being stored, numbered by their lines.
     batches: Batches,
-    window: Arc<Window>,
     writes: FuturesUnordered<BoxFuture<'static, Stored>>,
+    cost_in_progress: usize,
     writes_done: WritesDone,
     /// The first line that may not be stored.
     resume: Option<u64>,
@@ -409,8 +414,8 @@ impl<'a> Import<'a> {
             step: step.unwrap_or_default(),
             slot: Instant::now(),
             batches: Batches::default(),
-            window: Arc::default(),
             writes: FuturesUnordered::new(),
+            cost_in_progress: 0,
             writes_done: WritesDone { before: args.began_after.map(Timestamp), ..WritesDone::default() },
             resume: None,
             last_line: args.from_line - 1,
@@ -474,15 +479,17 @@ impl<'a> Import<'a> {
 
     fn start_writes(&mut self) {
         // The first write runs alone, so that the undo also covers later ones that get no answer.
-        let writes_max = if self.writes_done.last.is_some() { self.window.size() } else { 1 };
-        while self.writes.len() < writes_max
+        let cost_max = if self.writes_done.last.is_some() { COST_IN_PROGRESS_MAX } else { 1 };
+        while self.cost_in_progress < cost_max
             && let Some(batch) = self.batches.start().or_else(|| self.batches.start_full())
         {
-            self.writes.push(Box::pin(store(self.kv.clone(), Arc::clone(&self.window), batch)));
+            self.cost_in_progress += cost_of(&batch);
+            self.writes.push(Box::pin(store(self.kv.clone(), batch)));
         }
     }
 
     fn finish_batch(&mut self, (batch, written): Stored) {
+        self.cost_in_progress -= cost_of(&batch);
         if batch.entries.len() > 1 && written.as_ref().is_err_and(may_succeed_in_parts) {
             self.batches.divide(batch);
             return;

@@ -5,7 +5,7 @@
 //! since a keyspace can be above its limit. The keys of etcd clients get their keyspace at the end, see
 //! [`crate::backup::etcd`].
 
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use futures::stream::{SelectAll, StreamExt, TryStreamExt};
@@ -28,7 +28,6 @@ use crate::backup::reader::ReadError;
 use crate::backup::restorer::{Stored, absent, store_absent};
 use crate::backup::state::Batch;
 use crate::backup::store::Store;
-use crate::backup::window::Window;
 use crate::backup::{catalog, definitions, etcd, state, users};
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::admin::rule;
@@ -366,13 +365,11 @@ impl<'a> Restore<'a> {
         let action = if matches!(handling, Handling::Store(..)) { "restored" } else { "read" };
         let bytes = self.chain.files(&self.selection.range).full_bytes();
         let progress = Mutex::new(Progress::start(&self.context.environment, action, Some(bytes)));
-        let windows: Vec<Arc<Window>> = parts.iter().map(|_| Arc::default()).collect();
         let mut batches = SelectAll::new();
-        for (part, window) in parts.iter().zip(&windows) {
+        for part in parts {
             let read = state::read(self.store, self.chain, part);
-            batches.push(
-                read.map(move |batch| self.batch(batch, handling, window)).buffer_unordered(BATCHES_AT_ONCE),
-            );
+            batches
+                .push(read.map(move |batch| self.batch(batch, handling)).buffer_unordered(BATCHES_AT_ONCE));
         }
         let stored = batches.try_fold(Stored::default(), async |mut all, (stored, records, file_bytes)| {
             progress.locked().advance(records, file_bytes);
@@ -390,7 +387,6 @@ impl<'a> Restore<'a> {
         &self,
         batch: Result<Batch, ReadError>,
         handling: Handling<'_>,
-        window: &Arc<Window>,
     ) -> Result<(Stored, u64, u64), Failure> {
         let Batch { mut records, file_bytes, .. } = batch?;
         records.retain(|record| self.selection.takes(record));
@@ -411,9 +407,7 @@ impl<'a> Restore<'a> {
                 let stored = absent(kv, records, deadline).await?.len() as u64;
                 Stored { stored, skipped: valid - stored }
             }
-            Handling::Store(kv, _) => {
-                in_parallel(store_absent(kv.clone(), Arc::clone(window), records)).await?
-            }
+            Handling::Store(kv, _) => in_parallel(store_absent(kv.clone(), records)).await?,
         };
         Ok((stored, count, file_bytes))
     }
