@@ -15,7 +15,7 @@ use crate::types::shard::{Epoch, ShardDescriptor, Size};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Load {
-    /// Reads and writes per second.
+    /// Reads and written keys per second.
     pub operations: u64,
     /// Bytes of their keys and values per second.
     pub bytes: u64,

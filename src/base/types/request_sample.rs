@@ -5,7 +5,7 @@ use crate::types::request::{Mutation, Write};
 
 /// A write that changes more keys counts as a request for one key. Imports group their keys by shard, so a split does not
 /// make their writes cross a border.
-const CHANGED_KEYS_MAX: usize = 16;
+pub const CHANGED_KEYS_MAX: usize = 16;
 /// The keys that stand for one write in a sample.
 pub const REQUEST_KEYS_MAX: usize = 4;
 

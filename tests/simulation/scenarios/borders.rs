@@ -18,7 +18,7 @@ use crate::simulation::cluster::{Cluster, EPOCH_MS};
 use crate::time_limits::clients;
 
 const CLIENT_COUNT: usize = 4;
-/// With this pause, the clients write about 60 times per second. One shard is then above its limit, and two are not.
+/// With this pause, the clients write about 120 keys per second. One shard is then above its limit, and two are not.
 const PAUSE: Duration = Duration::from_millis(55);
 const MERGE_SUSTAINED_S: u64 = 15;
 
@@ -53,7 +53,7 @@ async fn run(cluster: &Cluster, kv: &Kv, application: Application, seconds: u64)
 #[test]
 fn borders_follow_the_application_and_come_to_rest_if_it_alternates() {
     let settings = vec![
-        ("split_operations", "45".to_owned()),
+        ("split_operations", "90".to_owned()),
         ("split_sustained", "3s".to_owned()),
         ("merge_sustained", format!("{MERGE_SUSTAINED_S}s")),
     ];

@@ -1,8 +1,8 @@
 //! Counts a replica's operations and their bytes, and samples their keys.
 //!
-//! An operation costs a few atomic additions. There are two samples, and both begin anew every few seconds:
+//! Each key of a write counts in the load. Counting costs a few atomic additions. There are two samples, and both begin anew every few seconds:
 //!
-//! - **Operations** have one key in this shard. Each step of a write to several shards is one, and so is each attempt.
+//! - **Operations** have one key in this shard. A write has one entry however many keys it has, and so has each step and each attempt.
 //! - **Requests** are whole reads and writes, as this replica has accepted them. They show which keys are written together.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -88,10 +88,10 @@ impl LoadCounter {
         self.requests.offer(|| Request { is_write: true, keys: keys() });
     }
 
-    /// Operations and bytes since the start.
+    /// Operations and bytes since the start. Each key of a write is one operation.
     pub fn totals(&self) -> Load {
         let Work { reads, writes } = self.work_totals();
-        Load { operations: self.operations.offered(), bytes: reads.bytes + writes.bytes }
+        Load { operations: reads.operations + writes.operations, bytes: reads.bytes + writes.bytes }
     }
 
     /// The same for reads and for written keys.
@@ -109,7 +109,7 @@ impl LoadCounter {
         self.operations.sample()
     }
 
-    /// Like [`LoadCounter::sample`], with the rates of the same time.
+    /// Like [`LoadCounter::sample`], with the rates of the same time. As in the sample, a write counts once.
     pub fn recent(&self) -> KeySample {
         let load = self.recent_load();
         let keys: Vec<_> =
@@ -159,7 +159,8 @@ impl LoadCounter {
     }
 
     fn amounts(&self) -> Amounts {
-        Amounts { load: self.totals(), requests: self.requests.offered() }
+        let load = Load { operations: self.operations.offered(), ..self.totals() };
+        Amounts { load, requests: self.requests.offered() }
     }
 }
 
@@ -218,6 +219,17 @@ mod tests {
         for (tenth, count) in taken {
             assert!(count.abs_diff(expected) < 243, "{tenth}: {count} of {expected}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_key_of_a_write_counts_in_the_load_but_not_in_the_sample() {
+        let load_counter = LoadCounter::default();
+        load_counter.count(&key(1), 10);
+        load_counter.count_write(&key(2), 256, 1_000);
+        tokio::time::advance(RATE_TIME_MIN).await;
+
+        assert_eq!(load_counter.totals(), Load { operations: 257, bytes: 1_010 });
+        assert_eq!(load_counter.recent().load.operations, 2);
     }
 
     #[tokio::test(start_paused = true)]

@@ -13,6 +13,8 @@
 //! `split_key.rs` then chooses the key, unless no key would make the shard lighter. Afterwards `balance.rs` and `overload.rs` distribute the halves.
 
 use quorate_base::types::operator::{Goal, SplitPoint};
+use quorate_base::types::report::Load;
+use quorate_base::types::request_sample::CHANGED_KEYS_MAX;
 use quorate_base::types::shard::Replica;
 
 use crate::placement::node::NodeView;
@@ -22,6 +24,7 @@ use crate::placement::plan::leaders::leader;
 use crate::placement::plan::overload::{LoadTarget, can_relieve, load_targets, target_load_max};
 use crate::placement::plan::split::{check_no_whole_keyspace, split};
 use crate::placement::plan::split_key::{SplitKey, split_key};
+use crate::placement::plan::work::work;
 use crate::placement::shard::ShardView;
 
 /// A shard that alone gives a node this multiple of the mean load is split before it moves, so that nothing is copied twice.
@@ -72,7 +75,7 @@ fn split_reason(draft: &Draft<'_>, shard: &ShardView) -> SplitReason {
 /// The shard has had at least `split_operations` for `split_sustained`.
 fn above_threshold(draft: &Draft<'_>, shard: &ShardView) -> SplitReason {
     let policy = draft.policy;
-    if !shard.is_busy(policy) {
+    if !shard.is_busy(policy) || is_busy_only_with_bulk_writes(draft, shard) {
         return Ok(None);
     }
     if shard.busy_for < policy.split_sustained {
@@ -86,6 +89,15 @@ fn above_threshold(draft: &Draft<'_>, shard: &ShardView) -> SplitReason {
         shard.load.cost(policy),
         policy.split_operations
     )))
+}
+
+/// A key in a write of hundreds is far less work than a request. Counted in full, one import would be split into dozens of shards.
+fn is_busy_only_with_bulk_writes(draft: &Draft<'_>, shard: &ShardView) -> bool {
+    let requests = draft.samples[0].requests_to(&[shard]);
+    let operations = work(&requests, &shard.descriptor.range) as u64 * CHANGED_KEYS_MAX as u64;
+    shard.requests.is_some()
+        && !requests.is_empty()
+        && !draft.policy.is_busy(Load { operations, ..shard.load })
 }
 
 /// The shard uses more than one core of its leader's node, and that node has free cores.

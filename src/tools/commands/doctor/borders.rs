@@ -35,14 +35,20 @@ pub(super) fn costly_borders<'a>(seen: &'a Observations, placement: &'a Placemen
     let inspections = seen.recent().iter().flat_map(|round| round.inspections.values());
     let mut crossed = Crossings::of(shards, inspections, seen.recent().len()).crossed_shards();
     crossed.retain(|it| it.percent >= CROSSING_PERCENT_MIN && it.per_second >= PER_SECOND_MIN);
-    crossed.retain(|it| !is_mostly_read(placement, it));
+    crossed.retain(|it| !is_mostly_read(seen, placement, it));
     crossed
 }
 
 /// Such shards gain from their borders, and placement would split them again.
-fn is_mostly_read(placement: &Placement, crossed: &CrossedShards<'_>) -> bool {
+fn is_mostly_read(seen: &Observations, placement: &Placement, crossed: &CrossedShards<'_>) -> bool {
     let shards = placement.overview.shards.iter().filter(|known| crossed.contains(known.shard.id));
-    let operations: u64 = shards.filter_map(|known| Some(known.report.as_ref()?.load.operations)).sum();
+    let operations: u64 =
+        shards.clone().filter_map(|known| Some(known.report.as_ref()?.load.operations)).sum();
+    // That load counts each key of a write. The samples count a write once.
+    let samples = shards.flat_map(|known| seen.last().samples(known.shard.id));
+    let sampled = samples.map(|sample| sample.load.operations).reduce(|sum, more| sum + more);
+    let operations = sampled.map_or(operations, |sampled| sampled.min(operations));
+
     // A crossing write is an operation in at least two shards.
     percent(2 * crossed.per_second, operations.max(1)) < CROSSING_PERCENT_MIN
 }
