@@ -12,7 +12,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use parts::{
-    application, backup, catch_up, failover, full_etcd, idle, large, neighbors, nodes, read_replicas,
+    application, backup, beside, catch_up, failover, full_etcd, idle, large, neighbors, nodes, read_replicas,
     requests, restore, shop, sustained, terabyte, watches, wide,
 };
 
@@ -43,6 +43,8 @@ enum Part {
     Failover(failover::Args),
     /// Compare both engines and etcd with millions of keys
     Large(large::Args),
+    /// Compare the times of gets and puts beside an import, large values and a range deletion with etcd
+    Beside(beside::Args),
     /// Measure fjall in a model of a terabyte, at a thousandth of its size
     Terabyte(terabyte::Args),
     /// Compare lists, updates and compactions of etcd clients with gigabytes of data
@@ -90,6 +92,7 @@ async fn run(part: Part) -> Result<(), Failed> {
         Part::CatchUp(args) => catch_up::run(&args, directory).await?,
         Part::Failover(args) => failover::run(&args, directory).await?,
         Part::Large(args) => large::run(&args, directory).await?,
+        Part::Beside(args) => beside::run(&args, directory).await?,
         Part::Terabyte(args) => terabyte::run(&args, directory)?,
         Part::FullEtcd(args) => full_etcd::run(&args, directory).await?,
         Part::Nodes(args) => nodes::run(&args, directory).await?,

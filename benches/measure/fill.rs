@@ -8,7 +8,6 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use quorate::commands::measure::load::Sequence;
 use quorate::error::Error;
-use quorate::types::Key;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::load::Done;
@@ -38,8 +37,6 @@ pub(crate) struct Filling {
     pub(crate) redirections: Cell<u64>,
     /// The longest time for one write, with all its attempts.
     pub(crate) slowest: Cell<Duration>,
-    /// The numbers of the keys of each acknowledged write.
-    stored: RefCell<Vec<Range<u64>>>,
 }
 
 impl Data {
@@ -51,13 +48,7 @@ impl Data {
 
 impl Filling {
     pub(crate) fn new(data: Data) -> Filling {
-        Filling {
-            data,
-            refusals: Cell::default(),
-            redirections: Cell::default(),
-            slowest: Cell::default(),
-            stored: RefCell::default(),
-        }
+        Filling { data, refusals: Cell::default(), redirections: Cell::default(), slowest: Cell::default() }
     }
 
     /// Stores the keys with these numbers in ascending order. The result counts keys as requests. It has an error for each
@@ -78,13 +69,6 @@ impl Filling {
         })
     }
 
-    /// A random key among those that are stored.
-    pub(crate) fn stored_key(&self, random: &mut Sequence) -> Option<Key> {
-        let stored = self.stored.borrow();
-        let write = stored.get(random.below(stored.len().max(1) as u64) as usize)?;
-        Some(Data::key(write.start + random.below(write.end - write.start)))
-    }
-
     /// One client. Returns the first failure of each write that had one.
     async fn write_all(
         &self,
@@ -103,7 +87,7 @@ impl Filling {
     async fn write(&self, client: &mut Client, numbers: Range<u64>) -> Result<Option<Failed>, Failed> {
         let (first, mut random) = (numbers.start, Sequence::new(numbers.start));
         let pairs: Vec<_> =
-            numbers.clone().map(|number| (Data::key(number), random.value(self.data.value_bytes))).collect();
+            numbers.map(|number| (Data::key(number), random.value(self.data.value_bytes))).collect();
         let (began, mut failure) = (Instant::now(), None);
         while let Err(error) = attempt(client, pairs.clone()).await {
             if began.elapsed() > REPEATING_MAX {
@@ -117,7 +101,6 @@ impl Filling {
             sleep(pause.unwrap_or(PAUSE)).await;
         }
         self.slowest.set(self.slowest.get().max(began.elapsed()));
-        self.stored.borrow_mut().push(numbers);
         Ok(failure)
     }
 

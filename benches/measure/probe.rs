@@ -1,44 +1,72 @@
-//! One more client beside a load. It reads rarely, to measure how long the load makes a get wait.
+//! Gets and puts beside a job, to measure how long the job makes small requests wait.
+//!
+//! They are sent at fixed times. A client that waits for each answer would send few requests during a stall, and so hide it.
 
-use std::cell::Cell;
 use std::time::Duration;
 
-use quorate::types::Key;
-use tokio::time::{Instant, sleep};
+use bytes::Bytes;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, interval, timeout};
 
-use super::load::{Done, Latencies};
+use super::load::Latencies;
 use super::requests::Connections;
 use crate::Failed;
+use crate::client::Client;
 use crate::stores::Routes;
 
-const PAUSE: Duration = Duration::from_millis(10);
+const GET_INTERVAL: Duration = Duration::from_millis(10);
+const PUT_INTERVAL: Duration = Duration::from_millis(20);
+const ANSWER_MAX: Duration = Duration::from_secs(60);
+const READ_KEY: Bytes = Bytes::from_static(b"probe/read");
+const WRITTEN_KEY: Bytes = Bytes::from_static(b"probe/written");
+const VALUE: Bytes = Bytes::from_static(&[b'v'; 100]);
 
-/// Reads the keys that `next_key` returns until `load` ends. Returns the result of the load, to which failed gets are added
-/// as errors, and the latencies of all gets.
+/// What was measured during a job.
+#[derive(Default)]
+pub(crate) struct Probed {
+    pub(crate) job_time: Duration,
+    pub(crate) gets: Latencies,
+    pub(crate) puts: Latencies,
+}
+
+/// Runs a job. Fails if it or any request beside it fails.
 pub(crate) async fn beside(
     routes: &Routes,
-    mut next_key: impl FnMut() -> Option<Key>,
-    load: impl Future<Output = Result<Done, Failed>>,
-) -> Result<(Done, Latencies), Failed> {
-    let (mut connections, has_ended) = (Connections::open(routes).await?, Cell::new(false));
-    let load = async {
-        let done = load.await;
-        has_ended.set(true);
-        done
-    };
-    let gets = async {
-        let mut gets = Done::default();
-        while !has_ended.get() {
-            if let Some(key) = next_key() {
-                let sent = Instant::now();
-                gets.errors.extend(connections.leader_of(&key).get(key.clone(), false).await.err());
-                gets.latencies.0.push(sent.elapsed());
-            }
-            sleep(PAUSE).await;
+    job: impl Future<Output = Result<(), Failed>>,
+) -> Result<Probed, Failed> {
+    let mut client = Connections::open(routes).await?.leader_of(&READ_KEY).clone();
+    client.put(READ_KEY, VALUE).await?;
+
+    let began = Instant::now();
+    let mut job = Box::pin(job);
+    let mut get_times = interval(GET_INTERVAL);
+    let mut put_times = interval(PUT_INTERVAL);
+    let mut gets = JoinSet::new();
+    let mut puts = JoinSet::new();
+    loop {
+        tokio::select! {
+            biased;
+            _ = get_times.tick() => drop(gets.spawn(get(client.clone()))),
+            _ = put_times.tick() => drop(puts.spawn(put(client.clone()))),
+            done = &mut job => break done?,
         }
-        Ok::<Done, Failed>(gets)
-    };
-    let (mut done, gets) = tokio::try_join!(load, gets)?;
-    done.errors.extend(gets.errors);
-    Ok((done, gets.latencies))
+    }
+
+    Ok(Probed {
+        job_time: began.elapsed(),
+        gets: gets.join_all().await.into_iter().collect::<Result<_, _>>()?,
+        puts: puts.join_all().await.into_iter().collect::<Result<_, _>>()?,
+    })
+}
+
+async fn get(mut client: Client) -> Result<Duration, Failed> {
+    let sent = Instant::now();
+    timeout(ANSWER_MAX, client.get(READ_KEY, false)).await??;
+    Ok(sent.elapsed())
+}
+
+async fn put(mut client: Client) -> Result<Duration, Failed> {
+    let sent = Instant::now();
+    timeout(ANSWER_MAX, client.put(WRITTEN_KEY, VALUE)).await??;
+    Ok(sent.elapsed())
 }

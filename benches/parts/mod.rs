@@ -6,6 +6,7 @@ pub(crate) mod watches;
 pub(crate) mod catch_up;
 pub(crate) mod failover;
 pub(crate) mod large;
+pub(crate) mod beside;
 pub(crate) mod terabyte;
 pub(crate) mod full_etcd;
 pub(crate) mod nodes;

@@ -42,7 +42,7 @@ pub(super) enum Part {
 
 #[derive(clap::Args)]
 #[command(after_help = "\
-First, 16 clients fill the stores in turns, while another one reads a key every 10 ms. A write has 1,000 keys for Quorate and \
+First, 16 clients fill the stores in turns. A write has 1,000 keys for Quorate and \
 128 for etcd. Writes that are refused as OVERLOADED, or that meet a split or a new leader, are counted and repeated. Any other \
 failure, or no answer within 10 seconds, makes the run fail. After a failure, the other parts are still measured.")]
 pub(crate) struct Args {

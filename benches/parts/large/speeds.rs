@@ -1,15 +1,12 @@
 //! The parts in which all stores take turns: the load, and gets and puts.
 
 use futures::future::try_join_all;
-use quorate::commands::measure::load::Sequence;
 
 use super::args::Args;
 use super::report::{begin_figures, begin_speeds, print, print_disk, print_memory};
 use crate::Failed;
 use crate::client::Way;
 use crate::measure::fill::Filling;
-use crate::measure::load::Latencies;
-use crate::measure::probe;
 use crate::measure::requests::Operation;
 use crate::measure::speed::{Comparison, OpenTurn, Turn};
 use crate::stores::{Contestant, Routes, Store};
@@ -20,7 +17,6 @@ const WARM_UP_TURNS: u32 = 15;
 struct Loading<'a> {
     contestant: Contestant<'a>,
     filling: Filling,
-    gets: Latencies,
 }
 
 /// Fails if a key could not be stored. The result has the requests that failed on the way.
@@ -85,21 +81,18 @@ fn with_all_ways(stores: &[Store]) -> Vec<Contestant<'_>> {
 
 impl<'a> Loading<'a> {
     fn new(contestant: Contestant<'a>, args: &Args) -> Loading<'a> {
-        Loading { contestant, filling: Filling::new(args.data()), gets: Latencies::default() }
+        Loading { contestant, filling: Filling::new(args.data()) }
     }
 
     async fn take_turn(&mut self, round: u64, args: &Args) -> Result<Turn, Failed> {
         let (store, filling) = (self.contestant.store, &self.filling);
         let [first, end] = [round, round + 1].map(|round| round * args.keys / args.turns.count);
-        let (turn, mut random) = (OpenTurn::begin(self.contestant).await?, Sequence::new(round));
-        let writes = filling.store(&turn.routes, first..end);
-        let stored = probe::beside(&turn.routes, || filling.stored_key(&mut random), writes).await;
-        let (done, gets) = stored.map_err(|error| {
+        let turn = OpenTurn::begin(self.contestant).await?;
+        let done = filling.store(&turn.routes, first..end).await.map_err(|error| {
             let logs = store.cluster().map(|cluster| cluster.processes.logs()).unwrap_or_default();
             format!("fill {}: {error}\n{logs}", store.name)
         })?;
         print(store, &format!("keys stored per second, up to {end}"), done.per_second.round());
-        self.gets.0.extend(gets.0);
         turn.end_when_idle(done).await
     }
 
@@ -114,7 +107,5 @@ impl<'a> Loading<'a> {
             "slowest write, with its repetitions",
             format!("{} ms", filling.slowest.get().as_millis()),
         );
-        let [median, slowest] = [50, 100].map(|percent| self.gets.percentile_ms(percent));
-        print(store, "get during the load: median; slowest", format!("{median:.1} ms; {slowest:.0} ms"));
     }
 }
