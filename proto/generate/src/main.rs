@@ -44,6 +44,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     // Keys and values are slices of the received buffer, not copies of it.
     let configured = tonic_prost_build::configure()
         .bytes(".")
+        // A list of empty samples must not take much more memory than its message.
+        .boxed(".quorate.v1.HistorySample.large_writes")
+        .boxed(".quorate.v1.HistorySample.large_write_waits")
         .codec_path("crate::wire::codec::BoundedCodec");
     write_code(
         // A node decodes the requests of a batch one by one.

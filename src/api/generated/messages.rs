@@ -4304,6 +4304,12 @@ pub struct SlowedCaller {
     /// Its requests that were refused because it has too many at once.
     #[prost(uint64, tag = "3")]
     pub refused: u64,
+    /// Its large writes, which wait before the log. 0 for nodes up to 0.10.0.
+    #[prost(uint64, tag = "4")]
+    pub large_writes: u64,
+    /// Their cost: the bytes of their keys and values, and 256 for each key.
+    #[prost(uint64, tag = "5")]
+    pub large_cost: u64,
 }
 /// A part of a node's memory that limits what clients can make it hold.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4435,6 +4441,12 @@ pub struct InspectResponse {
     /// Up to 100 connected certificates that have all keys because they belong to no user.
     #[prost(message, repeated, tag = "45")]
     pub certified: ::prost::alloc::vec::Vec<CertificateNames>,
+    /// The gets and small writes of its clients since its start. 0 for nodes up to 0.10.0.
+    #[prost(uint64, tag = "46")]
+    pub small_requests: u64,
+    /// Those of them that have taken at least 50 ms.
+    #[prost(uint64, tag = "47")]
+    pub slow_small_requests: u64,
 }
 /// The names of one certificate.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7854,7 +7866,7 @@ pub struct HistorySample {
     /// The reads.
     #[prost(message, optional, tag = "3")]
     pub reads: ::core::option::Option<history_sample::Answers>,
-    /// The writes.
+    /// The small writes; all writes for nodes up to 0.10.0.
     #[prost(message, optional, tag = "4")]
     pub writes: ::core::option::Option<history_sample::Answers>,
     /// Further requests that were invalid, not allowed, or above a limit.
@@ -7872,6 +7884,16 @@ pub struct HistorySample {
     /// The writes with keys in several shards that the node has coordinated.
     #[prost(uint64, tag = "9")]
     pub crossing_writes: u64,
+    /// The large writes. Not set by nodes up to 0.10.0.
+    #[prost(message, optional, boxed, tag = "10")]
+    pub large_writes: ::core::option::Option<
+        ::prost::alloc::boxed::Box<history_sample::Answers>,
+    >,
+    /// How long large writes have waited at the node's leaders for a log entry. Not set by nodes up to 0.10.0.
+    #[prost(message, optional, boxed, tag = "11")]
+    pub large_write_waits: ::core::option::Option<
+        ::prost::alloc::boxed::Box<history_sample::Answers>,
+    >,
 }
 /// Nested message and enum types in `HistorySample`.
 pub mod history_sample {

@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram};
 
-use crate::telemetry::latest;
 use crate::telemetry::metrics::declarations::*;
+use crate::telemetry::{latest, traffic};
 use crate::types::inspection::{DiskParts, MemoryBudget};
 
 #[cfg(feature = "output")]
@@ -161,6 +161,7 @@ pub fn entry_proposed(requests: usize) {
 
 /// Records how long a large write or step has waited before it got a log entry.
 pub fn large_write_waited(waited: Duration) {
+    traffic::large_write_waited(waited);
     let Some(handles) = handles() else { return };
     handles.large_write_wait.record(waited);
 }

@@ -1,7 +1,7 @@
 //! Counts the requests and watches of this node's own clients, for the console.
 //!
-//! The metrics count a forwarded request on two nodes, and their buckets are too wide for percentiles. A request costs one
-//! more atomic addition here.
+//! The metrics count a forwarded request on two nodes, and their buckets are too wide for percentiles. A request costs two
+//! more atomic additions here.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
@@ -10,14 +10,19 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::telemetry::metrics::{Outcome, RequestKind};
+use crate::types::inspection::SLOW_REQUEST_TIME;
 use crate::types::latencies::{BUCKETS, Latencies};
 use crate::types::samples::{Answers, Traffic};
 
 static READS: Counters = Counters::new();
 static WRITES: Counters = Counters::new();
+static LARGE_WRITES: Counters = Counters::new();
+static LARGE_WRITE_WAITS: Counters = Counters::new();
 static REJECTED: AtomicU64 = AtomicU64::new(0);
 static FAILED_CONDITIONS: AtomicU64 = AtomicU64::new(0);
 static CROSSING_WRITES: AtomicU64 = AtomicU64::new(0);
+static SMALL_REQUESTS: AtomicU64 = AtomicU64::new(0);
+static SLOW_SMALL_REQUESTS: AtomicU64 = AtomicU64::new(0);
 static WATCHES: AtomicU64 = AtomicU64::new(0);
 
 /// A request of a client in progress. If the client gives it up in the second half of its time, it counts as failed.
@@ -49,6 +54,13 @@ impl Drop for ClientRequest {
 /// Counts a request that a client has sent to this node.
 pub fn request_done(kind: RequestKind, outcome: Outcome, took: Duration) {
     let Some(counters) = counters_of(kind) else { return };
+    if is_small(kind) {
+        SMALL_REQUESTS.fetch_add(1, Relaxed);
+        if took >= SLOW_REQUEST_TIME {
+            SLOW_SMALL_REQUESTS.fetch_add(1, Relaxed);
+        }
+    }
+
     match outcome {
         Outcome::Invalid | Outcome::Denied => request_rejected(),
         Outcome::Done => counters.count(took),
@@ -81,11 +93,28 @@ pub fn write_crossed() {
     CROSSING_WRITES.fetch_add(1, Relaxed);
 }
 
+/// Counts the time that a large write has waited at a leader on this node.
+pub(super) fn large_write_waited(waited: Duration) {
+    LARGE_WRITE_WAITS.count(waited);
+}
+
+/// The gets and small writes of clients since the start.
+pub fn small_requests() -> u64 {
+    SMALL_REQUESTS.load(Relaxed)
+}
+
+/// Those of them that have taken at least [`SLOW_REQUEST_TIME`].
+pub fn slow_small_requests() -> u64 {
+    SLOW_SMALL_REQUESTS.load(Relaxed)
+}
+
 /// The requests since the last call.
 pub fn take() -> Traffic {
     Traffic {
         reads: READS.take(),
         writes: WRITES.take(),
+        large_writes: LARGE_WRITES.take(),
+        large_write_waits: LARGE_WRITE_WAITS.take().latencies,
         rejected: REJECTED.swap(0, Relaxed),
         failed_conditions: FAILED_CONDITIONS.swap(0, Relaxed),
         crossing_writes: CROSSING_WRITES.swap(0, Relaxed),
@@ -143,14 +172,26 @@ fn counters_of(kind: RequestKind) -> Option<&'static Counters> {
     match kind {
         RequestKind::Get | RequestKind::BatchGet | RequestKind::Scan | RequestKind::EtcdRange => Some(&READS),
         RequestKind::Write
-        | RequestKind::DeleteRange
         | RequestKind::EtcdPut
         | RequestKind::EtcdDeleteRange
         | RequestKind::EtcdTxn
         | RequestKind::EtcdCompact
         | RequestKind::EtcdLease => Some(&WRITES),
+        RequestKind::LargeWrite | RequestKind::DeleteRange => Some(&LARGE_WRITES),
         RequestKind::Control | RequestKind::Raft => None,
     }
+}
+
+/// Whether a healthy node answers each request of this kind quickly.
+fn is_small(kind: RequestKind) -> bool {
+    matches!(
+        kind,
+        RequestKind::Get
+            | RequestKind::BatchGet
+            | RequestKind::Write
+            | RequestKind::EtcdPut
+            | RequestKind::EtcdTxn
+    )
 }
 
 #[cfg(test)]
@@ -169,5 +210,11 @@ mod tests {
         let Traffic { reads, writes, rejected, .. } = take();
         assert_eq!((reads.latencies.count(), reads.failed, rejected), (2, 1, 1));
         assert_eq!((writes, take()), (Answers::default(), Traffic::default()));
+
+        // The counters belong to the process, so this cannot be a test of its own.
+        request_done(RequestKind::LargeWrite, Outcome::Done, Duration::from_secs(1));
+        let Traffic { writes, large_writes, .. } = take();
+        assert_eq!((writes.latencies.count(), large_writes.latencies.count()), (0, 1));
+        assert_eq!((small_requests(), slow_small_requests()), (3, 2));
     }
 }

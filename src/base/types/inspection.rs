@@ -7,6 +7,9 @@ use crate::types::key::Key;
 use crate::types::report::{Load, NodeReport};
 use crate::types::token_ends::ExpiringToken;
 
+/// A get or a small write that takes this long is slow.
+pub const SLOW_REQUEST_TIME: Duration = Duration::from_millis(50);
+
 /// Selects what to inspect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
@@ -166,6 +169,10 @@ pub struct NodeTotals {
     pub throttled_periods: u64,
     /// Connections that it has closed, because they took no answer while a budget was full.
     pub closed_readers: u64,
+    /// Gets and small writes of its clients.
+    pub small_requests: u64,
+    /// Those of them that have taken at least [`SLOW_REQUEST_TIME`].
+    pub slow_small_requests: u64,
 }
 
 /// The allocated bytes in a data directory.
@@ -235,4 +242,8 @@ pub struct SlowedCaller {
     pub limited: u64,
     /// Its requests that were refused because it has too many at once.
     pub refused: u64,
+    /// Its large writes, which wait before the log.
+    pub large_writes: u64,
+    /// Their [cost](crate::types::cost).
+    pub large_cost: u64,
 }

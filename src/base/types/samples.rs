@@ -29,7 +29,12 @@ pub struct Answers {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Traffic {
     pub reads: Answers,
+    /// Without the large ones, except from nodes up to 0.10.0.
     pub writes: Answers,
+    /// They are slow in a healthy cluster too, since they let small ones pass.
+    pub large_writes: Answers,
+    /// How long large writes have waited at the node's leaders, also those of clients of other nodes.
+    pub large_write_waits: Latencies,
     /// Further requests that were invalid, not allowed, or above the limit of requests in progress.
     pub rejected: u64,
     /// The writes that changed nothing because of a condition. They are not among the failed ones.
@@ -40,10 +45,15 @@ pub struct Traffic {
 
 impl Traffic {
     pub fn add(&mut self, other: &Traffic) {
-        for (own, other) in [(&mut self.reads, &other.reads), (&mut self.writes, &other.writes)] {
+        for (own, other) in [
+            (&mut self.reads, &other.reads),
+            (&mut self.writes, &other.writes),
+            (&mut self.large_writes, &other.large_writes),
+        ] {
             own.latencies.add(&other.latencies);
             own.failed = own.failed.saturating_add(other.failed);
         }
+        self.large_write_waits.add(&other.large_write_waits);
         self.rejected = self.rejected.saturating_add(other.rejected);
         self.failed_conditions = self.failed_conditions.saturating_add(other.failed_conditions);
         self.crossing_writes = self.crossing_writes.saturating_add(other.crossing_writes);

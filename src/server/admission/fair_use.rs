@@ -111,6 +111,17 @@ impl FairUse {
             Applicant { origin, client: if call.forwarded { None } else { Some((caller, subject)) } };
         let (admitted, waited) =
             self.wait_for_admission(applicant, operations(request), call.deadline).await?;
+        if !call.forwarded
+            && let KeyRequest::Write(write) = request
+            && write.is_large()
+        {
+            let cost = write.cost() as u64;
+            self.record_slowed(applicant, |it| {
+                it.large_writes += 1;
+                it.large_cost += cost;
+            });
+        }
+
         call.deadline -= waited;
         Ok(Some(admitted))
     }
@@ -189,7 +200,7 @@ impl FairUse {
         count(slowed);
     }
 
-    /// The callers that were held back in the last minute.
+    /// The callers that were held back in the last minute, or have sent large writes.
     pub(crate) fn slowed_callers(&self) -> Vec<SlowedCaller> {
         self.slowed.locked().list(self.started.elapsed())
     }

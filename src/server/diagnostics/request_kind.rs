@@ -26,10 +26,9 @@ fn kind_of_keys(request: &KeyRequest) -> RequestKind {
         KeyRequest::Get(_) => RequestKind::Get,
         KeyRequest::BatchGet(_) => RequestKind::BatchGet,
         KeyRequest::Scan(_) | KeyRequest::KeyHistory(_) => RequestKind::Scan,
-        KeyRequest::Write(Write { kind: WriteKind::Keys { .. } | WriteKind::WithRanges { .. }, .. }) => {
-            RequestKind::Write
-        }
         KeyRequest::Write(Write { kind: WriteKind::Range { .. }, .. }) => RequestKind::DeleteRange,
+        KeyRequest::Write(write) if write.is_large() => RequestKind::LargeWrite,
+        KeyRequest::Write(_) => RequestKind::Write,
         KeyRequest::ReadChanges(_)
         | KeyRequest::WatchShard(_)
         | KeyRequest::RaiseTimestamp(_)

@@ -13,7 +13,7 @@ use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::offload;
 use quorate_base::injected::is_injected;
 use quorate_base::telemetry::control_groups::{ControlGroups, read_file};
-use quorate_base::telemetry::latest;
+use quorate_base::telemetry::{latest, traffic};
 use quorate_base::types::inspection::{
     Inspection, InspectionQuery, KeySample, NodeTotals, SampledKey, WrittenShards,
 };
@@ -102,6 +102,8 @@ async fn totals(host: &Host) -> NodeTotals {
     totals.processor_periods = throttling.periods;
     totals.throttled_periods = throttling.throttled;
     totals.closed_readers = host.admission.budgets.readers.closed();
+    totals.small_requests = traffic::small_requests();
+    totals.slow_small_requests = traffic::slow_small_requests();
     totals
 }
 

@@ -19,6 +19,8 @@ pub(super) fn response() -> InternalResponse {
         traffic: Traffic {
             reads: answers(20, 1),
             writes: answers(30, 2),
+            large_writes: answers(40, 6),
+            large_write_waits: answers(50, 0).latencies,
             rejected: 3,
             failed_conditions: 4,
             crossing_writes: 5,

@@ -18,6 +18,8 @@ pub fn inspection() -> Inspection {
         (Inspection::default(), DiskParts::default(), SlowedCaller::default());
     (disk.engine, disk.versions, disk.log, disk.reserve, disk.other) = (1, 2, 3, 4, 5);
     (caller.name, caller.limited, caller.refused) = ("user ann".to_owned(), 6, 7);
+    (caller.large_writes, caller.large_cost) = (33, 34);
+    (all.totals.small_requests, all.totals.slow_small_requests) = (35, 36);
     let keys =
         vec![SampledKey::new(None, "a".into()), SampledKey::new(Some("orders".to_owned()), "b".into())];
     let sample = |size| KeySample::new(Load { operations: 8, bytes: 9 }, size, keys.clone());

@@ -77,6 +77,11 @@ fn encode_sample(sample: &Sample) -> v1::HistorySample {
         end_ms: sample.end_ms,
         reads: Some(encode_answers(&sample.traffic.reads)),
         writes: Some(encode_answers(&sample.traffic.writes)),
+        large_writes: Some(Box::new(encode_answers(&sample.traffic.large_writes))),
+        large_write_waits: Some(Box::new(encode_answers(&Answers {
+            latencies: sample.traffic.large_write_waits.clone(),
+            failed: 0,
+        }))),
         rejected: sample.traffic.rejected,
         failed_conditions: sample.traffic.failed_conditions,
         crossing_writes: sample.traffic.crossing_writes,
@@ -95,6 +100,8 @@ fn decode_sample(message: v1::HistorySample) -> Result<Sample> {
         traffic: Traffic {
             reads,
             writes,
+            large_writes: decode_answers(*message.large_writes.unwrap_or_default())?,
+            large_write_waits: decode_answers(*message.large_write_waits.unwrap_or_default())?.latencies,
             rejected: message.rejected,
             failed_conditions: message.failed_conditions,
             crossing_writes: message.crossing_writes,

@@ -33,8 +33,13 @@ pub fn inspection_out(inspection: Inspection) -> v1::InspectResponse {
     let millis = |time: Option<Duration>| time.map(|time| time.as_millis() as u64);
     let shards = inspection.shards.into_iter();
     let callers = inspection.slowed_callers.into_iter();
-    let caller_out =
-        |it: SlowedCaller| v1::SlowedCaller { name: it.name, limited: it.limited, refused: it.refused };
+    let caller_out = |it: SlowedCaller| v1::SlowedCaller {
+        name: it.name,
+        limited: it.limited,
+        refused: it.refused,
+        large_writes: it.large_writes,
+        large_cost: it.large_cost,
+    };
     v1::InspectResponse {
         report: inspection.report.map(encode_node_report),
         disk: inspection.disk.map(encode_disk),
@@ -64,6 +69,8 @@ pub fn inspection_out(inspection: Inspection) -> v1::InspectResponse {
         slowed_callers: callers.map(caller_out).collect(),
         budgets: inspection.budgets.into_iter().map(encode_budget).collect(),
         closed_readers: inspection.totals.closed_readers,
+        small_requests: inspection.totals.small_requests,
+        slow_small_requests: inspection.totals.slow_small_requests,
         copies: inspection.copies.into_iter().map(encode_copy).collect(),
         writes: inspection.writes.into_iter().map(encode_writes).collect(),
         expiry_overdue_shard: inspection.expiry_overdue.map_or(0, |(shard, _)| shard.0),
@@ -171,6 +178,8 @@ fn decode_totals(message: &v1::InspectResponse) -> NodeTotals {
     totals.processor_periods = message.processor_periods;
     totals.throttled_periods = message.throttled_periods;
     totals.closed_readers = message.closed_readers;
+    totals.small_requests = message.small_requests;
+    totals.slow_small_requests = message.slow_small_requests;
     totals
 }
 
@@ -197,6 +206,8 @@ fn decode_token(message: v1::ExpiringToken) -> ExpiringToken {
 fn decode_caller(message: v1::SlowedCaller) -> SlowedCaller {
     let mut caller = SlowedCaller::default();
     (caller.name, caller.limited, caller.refused) = (message.name, message.limited, message.refused);
+    caller.large_writes = message.large_writes;
+    caller.large_cost = message.large_cost;
     caller
 }
 

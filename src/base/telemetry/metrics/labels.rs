@@ -30,8 +30,10 @@ label!(
         BatchGet = "batch_get",
         /// Read a page of a range.
         Scan = "scan",
-        /// Write keys.
+        /// Write a few small keys.
         Write = "write",
+        /// Write many keys or a large value. Such a write waits while small ones pass.
+        LargeWrite = "large_write",
         /// Delete a range.
         DeleteRange = "delete_range",
         /// Read keys through the etcd API.

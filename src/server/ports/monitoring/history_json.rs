@@ -32,6 +32,11 @@ fn sample(end_ms: u64, sum: &ClusterSample) -> Json {
         "end_ms": end_ms,
         "reads": answers(&sum.traffic.reads),
         "writes": answers(&sum.traffic.writes),
+        "large_writes": answers(&sum.traffic.large_writes),
+        "large_write_wait": {
+            "median_us": sum.traffic.large_write_waits.percentile_us(50),
+            "p99_us": sum.traffic.large_write_waits.percentile_us(99),
+        },
         "rejected": sum.traffic.rejected,
         "failed_conditions": sum.traffic.failed_conditions,
         "crossing_writes": sum.traffic.crossing_writes,

@@ -565,14 +565,18 @@ class KeySample(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., operations: _Optional[int] = ..., bytes: _Optional[int] = ..., size: _Optional[int] = ..., keys: _Optional[_Iterable[_Union[SampledKey, _Mapping]]] = ...) -> None: ...
 
 class SlowedCaller(_message.Message):
-    __slots__ = ("name", "limited", "refused")
+    __slots__ = ("name", "limited", "refused", "large_writes", "large_cost")
     NAME_FIELD_NUMBER: _ClassVar[int]
     LIMITED_FIELD_NUMBER: _ClassVar[int]
     REFUSED_FIELD_NUMBER: _ClassVar[int]
+    LARGE_WRITES_FIELD_NUMBER: _ClassVar[int]
+    LARGE_COST_FIELD_NUMBER: _ClassVar[int]
     name: str
     limited: int
     refused: int
-    def __init__(self, name: _Optional[str] = ..., limited: _Optional[int] = ..., refused: _Optional[int] = ...) -> None: ...
+    large_writes: int
+    large_cost: int
+    def __init__(self, name: _Optional[str] = ..., limited: _Optional[int] = ..., refused: _Optional[int] = ..., large_writes: _Optional[int] = ..., large_cost: _Optional[int] = ...) -> None: ...
 
 class MemoryBudget(_message.Message):
     __slots__ = ("name", "limit_bytes", "used_bytes", "waited", "refused")
@@ -597,7 +601,7 @@ class ExpiringToken(_message.Message):
     def __init__(self, user: _Optional[str] = ..., left_s: _Optional[int] = ...) -> None: ...
 
 class InspectResponse(_message.Message):
-    __slots__ = ("report", "disk", "refuses_puts", "history_held_ms", "read_time_us", "clock_ahead_ms", "certificate_left_s", "backup_age_ms", "standby_behind_ms", "groups_lacking_replicas", "conditional_writes", "failed_conditions", "disk_reads", "processor_periods", "throttled_periods", "shards", "failed_condition_keys", "slowed_callers", "sync_under_way_ms", "space_returns_in_ms", "expiring_tokens", "times_deposed", "budgets", "closed_readers", "copies", "writes", "expiry_overdue_shard", "expiry_overdue_ms", "merge_needs_bytes", "closure", "shards_with_lost_entries", "certified")
+    __slots__ = ("report", "disk", "refuses_puts", "history_held_ms", "read_time_us", "clock_ahead_ms", "certificate_left_s", "backup_age_ms", "standby_behind_ms", "groups_lacking_replicas", "conditional_writes", "failed_conditions", "disk_reads", "processor_periods", "throttled_periods", "shards", "failed_condition_keys", "slowed_callers", "sync_under_way_ms", "space_returns_in_ms", "expiring_tokens", "times_deposed", "budgets", "closed_readers", "copies", "writes", "expiry_overdue_shard", "expiry_overdue_ms", "merge_needs_bytes", "closure", "shards_with_lost_entries", "certified", "small_requests", "slow_small_requests")
     REPORT_FIELD_NUMBER: _ClassVar[int]
     DISK_FIELD_NUMBER: _ClassVar[int]
     REFUSES_PUTS_FIELD_NUMBER: _ClassVar[int]
@@ -630,6 +634,8 @@ class InspectResponse(_message.Message):
     CLOSURE_FIELD_NUMBER: _ClassVar[int]
     SHARDS_WITH_LOST_ENTRIES_FIELD_NUMBER: _ClassVar[int]
     CERTIFIED_FIELD_NUMBER: _ClassVar[int]
+    SMALL_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    SLOW_SMALL_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     report: NodeReport
     disk: DiskParts
     refuses_puts: bool
@@ -662,7 +668,9 @@ class InspectResponse(_message.Message):
     closure: str
     shards_with_lost_entries: _containers.RepeatedScalarFieldContainer[int]
     certified: _containers.RepeatedCompositeFieldContainer[CertificateNames]
-    def __init__(self, report: _Optional[_Union[NodeReport, _Mapping]] = ..., disk: _Optional[_Union[DiskParts, _Mapping]] = ..., refuses_puts: bool = ..., history_held_ms: _Optional[int] = ..., read_time_us: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., certificate_left_s: _Optional[int] = ..., backup_age_ms: _Optional[int] = ..., standby_behind_ms: _Optional[int] = ..., groups_lacking_replicas: _Optional[int] = ..., conditional_writes: _Optional[int] = ..., failed_conditions: _Optional[int] = ..., disk_reads: _Optional[int] = ..., processor_periods: _Optional[int] = ..., throttled_periods: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[KeySample, _Mapping]]] = ..., failed_condition_keys: _Optional[_Union[KeySample, _Mapping]] = ..., slowed_callers: _Optional[_Iterable[_Union[SlowedCaller, _Mapping]]] = ..., sync_under_way_ms: _Optional[int] = ..., space_returns_in_ms: _Optional[int] = ..., expiring_tokens: _Optional[_Iterable[_Union[ExpiringToken, _Mapping]]] = ..., times_deposed: _Optional[int] = ..., budgets: _Optional[_Iterable[_Union[MemoryBudget, _Mapping]]] = ..., closed_readers: _Optional[int] = ..., copies: _Optional[_Iterable[_Union[CopyProgress, _Mapping]]] = ..., writes: _Optional[_Iterable[_Union[WrittenShards, _Mapping]]] = ..., expiry_overdue_shard: _Optional[int] = ..., expiry_overdue_ms: _Optional[int] = ..., merge_needs_bytes: _Optional[int] = ..., closure: _Optional[str] = ..., shards_with_lost_entries: _Optional[_Iterable[int]] = ..., certified: _Optional[_Iterable[_Union[CertificateNames, _Mapping]]] = ...) -> None: ...
+    small_requests: int
+    slow_small_requests: int
+    def __init__(self, report: _Optional[_Union[NodeReport, _Mapping]] = ..., disk: _Optional[_Union[DiskParts, _Mapping]] = ..., refuses_puts: bool = ..., history_held_ms: _Optional[int] = ..., read_time_us: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., certificate_left_s: _Optional[int] = ..., backup_age_ms: _Optional[int] = ..., standby_behind_ms: _Optional[int] = ..., groups_lacking_replicas: _Optional[int] = ..., conditional_writes: _Optional[int] = ..., failed_conditions: _Optional[int] = ..., disk_reads: _Optional[int] = ..., processor_periods: _Optional[int] = ..., throttled_periods: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[KeySample, _Mapping]]] = ..., failed_condition_keys: _Optional[_Union[KeySample, _Mapping]] = ..., slowed_callers: _Optional[_Iterable[_Union[SlowedCaller, _Mapping]]] = ..., sync_under_way_ms: _Optional[int] = ..., space_returns_in_ms: _Optional[int] = ..., expiring_tokens: _Optional[_Iterable[_Union[ExpiringToken, _Mapping]]] = ..., times_deposed: _Optional[int] = ..., budgets: _Optional[_Iterable[_Union[MemoryBudget, _Mapping]]] = ..., closed_readers: _Optional[int] = ..., copies: _Optional[_Iterable[_Union[CopyProgress, _Mapping]]] = ..., writes: _Optional[_Iterable[_Union[WrittenShards, _Mapping]]] = ..., expiry_overdue_shard: _Optional[int] = ..., expiry_overdue_ms: _Optional[int] = ..., merge_needs_bytes: _Optional[int] = ..., closure: _Optional[str] = ..., shards_with_lost_entries: _Optional[_Iterable[int]] = ..., certified: _Optional[_Iterable[_Union[CertificateNames, _Mapping]]] = ..., small_requests: _Optional[int] = ..., slow_small_requests: _Optional[int] = ...) -> None: ...
 
 class CertificateNames(_message.Message):
     __slots__ = ("names",)

@@ -33,17 +33,26 @@ const PLOT_HEIGHT = HEIGHT - MARGIN.top - MARGIN.bottom;
 const GRAPHS = [
   { title: 'Requests per second, at all nodes', scaleOf: linearScale, text: rateText, series: [
     { name: 'reads', look: 'reads', valueOf: (sample, seconds) => sample.reads.count / seconds },
-    { name: 'writes', look: 'writes', valueOf: (sample, seconds) => sample.writes.count / seconds },
+    { name: 'writes', look: 'writes', valueOf: (sample, seconds) => (sample.writes.count + sample.large_writes.count) / seconds },
     { name: 'across shards', look: 'writes dotted', valueOf: (sample, seconds) => sample.crossing_writes / seconds },
     { name: 'failed conditions', look: 'rejected dotted', valueOf: (sample, seconds) => sample.failed_conditions / seconds },
   ] },
   { title: 'Errors per second', scaleOf: linearScale, text: rateText, series: [
     { name: 'reads', look: 'reads', valueOf: (sample, seconds) => sample.reads.failed / seconds },
-    { name: 'writes', look: 'writes', valueOf: (sample, seconds) => sample.writes.failed / seconds },
+    { name: 'writes', look: 'writes', valueOf: (sample, seconds) => (sample.writes.failed + sample.large_writes.failed) / seconds },
     { name: 'rejected', look: 'rejected dotted', valueOf: (sample, seconds) => sample.rejected / seconds },
   ] },
   latencyGraph('Latency of reads', 'reads'),
-  latencyGraph('Latency of writes', 'writes'),
+  latencyGraph('Latency of small writes', 'writes'),
+  { title: 'Latency of large writes', scaleOf: logarithmicScale, text: latencyText, series: [
+    { name: 'median', look: 'writes', valueOf: (sample) => sample.large_writes.median_us },
+    { name: '99\u00a0%', look: 'writes dashed', valueOf: (sample) => sample.large_writes.p99_us },
+    { name: 'slowest', look: 'slowest', valueOf: (sample) => sample.large_writes.slowest_us },
+  ] },
+  { title: 'Wait of large writes at their leaders', scaleOf: logarithmicScale, text: latencyText, series: [
+    { name: 'median', look: 'writes', valueOf: (sample) => sample.large_write_wait.median_us },
+    { name: '99\u00a0%', look: 'writes dashed', valueOf: (sample) => sample.large_write_wait.p99_us },
+  ] },
 ];
 
 /** @type {Period | null} */
@@ -240,8 +249,8 @@ function summaryText({ slots }) {
   /** @param {(sample: Sample) => number} valueOf */
   const sum = (valueOf) => samples.reduce((total, sample) => total + valueOf(sample), 0);
   const reads = counted(sum((sample) => sample.reads.count), 'read', 'reads');
-  const writes = counted(sum((sample) => sample.writes.count), 'write', 'writes');
-  const failed = whole(sum((sample) => sample.reads.failed + sample.writes.failed));
+  const writes = counted(sum((sample) => sample.writes.count + sample.large_writes.count), 'write', 'writes');
+  const failed = whole(sum((sample) => sample.reads.failed + sample.writes.failed + sample.large_writes.failed));
   const conditions = counted(sum((sample) => sample.failed_conditions), 'failed condition', 'failed conditions');
   return `${reads} and ${writes}, of which ${failed} failed; ${whole(sum((sample) => sample.rejected))} rejected; ${conditions}`;
 }

@@ -11,7 +11,9 @@
  * @typedef {object} Sample
  * @property {number} end_ms
  * @property {Answers} reads
- * @property {Answers} writes
+ * @property {Answers} writes Without the large ones.
+ * @property {Answers} large_writes
+ * @property {{median_us: number | null, p99_us: number | null}} large_write_wait At the leaders, before the log.
  * @property {number} rejected
  * @property {number} failed_conditions
  * @property {number} crossing_writes The writes with keys in several shards.
