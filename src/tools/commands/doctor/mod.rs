@@ -9,6 +9,7 @@ mod availability;
 mod node_ports;
 mod disks;
 mod speed;
+mod large_writes;
 mod borders;
 mod traffic;
 mod memory;
@@ -71,6 +72,7 @@ fn findings(seen: &Observations) -> Vec<Finding> {
         node_ports::findings,
         disks::findings,
         speed::findings,
+        large_writes::findings,
         borders::findings,
         traffic::findings,
         memory::findings,

@@ -9,6 +9,7 @@ use quorate_base::types::shard::ShardDescriptor;
 use crate::commands::common::text;
 use crate::commands::doctor::borders::costly_borders;
 use crate::commands::doctor::finding::{Finding, Kind, percent};
+use crate::commands::doctor::large_writes;
 use crate::commands::doctor::observations::{Observations, Placement, leading_node};
 use crate::commands::doctor::speed::REQUESTS_MIN;
 use crate::commands::doctor::traffic::Obstacle;
@@ -19,13 +20,13 @@ const THROTTLED_PERCENT_MAX: u64 = 25;
 const FREE_PERCENT: u64 = 60;
 const ADD_CAPACITY: &str = "Add processors or nodes, or raise the limit of the container. Placement gives new nodes work within minutes.";
 
-/// Without requests, busy processors are the matter of other programs.
+/// Without requests, busy processors are the matter of other programs. Large writes take all processors that they get.
 pub(super) fn findings(seen: &Observations) -> Vec<Finding> {
     let used = seen.typical(|report| report.processor_percent.unwrap_or(0));
     let limited = used.iter().filter_map(|(node, used)| Some((*node, describe_limit(seen, *node, *used)?)));
     let (nodes, uses): (Vec<NodeId>, Vec<String>) = limited.unzip();
     let requests = requests_per_second(seen);
-    if nodes.is_empty() || requests < REQUESTS_MIN {
+    if nodes.is_empty() || requests < REQUESTS_MIN || large_writes::are_most_work(seen) {
         return Vec::new();
     }
 

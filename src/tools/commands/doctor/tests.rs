@@ -199,6 +199,35 @@ fn peaks_elections_and_a_node_behind_a_tunnel_are_no_findings() {
     assert_eq!(output(|round, _| round.on(1).shards = vec![(SHARD, sample(1_900, "a a a b"))]), HEALTHY);
 }
 
+#[test]
+fn large_writes_are_named_only_if_small_requests_are_slow_and_need_no_processors() {
+    let beside_import = |small: u64, slow: u64| {
+        output(|round, number| {
+            let mut caller = SlowedCaller::default();
+            caller.name = "user loader".to_owned();
+            caller.large_writes = 200 * number;
+            caller.large_cost = 20 * MIB * number;
+            round.on(1).slowed_callers = vec![caller];
+            round.on(2).totals.small_requests = small * number;
+            round.on(2).totals.slow_small_requests = slow * number;
+            round.measured(1).processor_percent = Some(99);
+        })
+    };
+
+    assert_eq!(beside_import(100, 2), HEALTHY);
+    assert_eq!(
+        beside_import(100, 60),
+        "\
+1. Small requests are slow while large writes of user loader run.
+   60 % of the gets and small writes take at least 50 ms. Most work is large writes, as from an import or a range deletion. \
+Per second: 80 from user loader.
+   Run that job at a quieter time, or give its user a limit with `quorate user limit`.
+"
+    );
+    let mostly_small = beside_import(50_000, 30_000);
+    assert!(mostly_small.starts_with("1. The processors of n1 are at their limit."), "{mostly_small}");
+}
+
 /// Splits the shard at `p`, and puts the right one on n2, n3 and n4. Three of four writes have a key in each.
 fn cross_border(round: &mut Round) {
     let shards = &mut round.placed().overview.shards;
@@ -507,7 +536,7 @@ fn a_backlog_of_expired_keys_is_found_and_a_short_burst_is_not() {
     let expected = "\
 1. Expired keys of s1 are deleted up to 40 seconds late.
    Its leader beta has not caught up, and reads still return these keys.
-   If this time grows, write keys with a time to live more slowly, as with `quorate import --rate`.
+   If this time grows, write keys with a time to live more slowly.
 ";
     assert_eq!([overdue(3), overdue(40)], [HEALTHY, expected]);
 }

@@ -10,6 +10,7 @@ use crate::commands::admin::busiest::{Busiest, listed};
 use crate::commands::common::text;
 use crate::commands::doctor::borders::COMMON_PREFIX;
 use crate::commands::doctor::finding::{Finding, Kind, percent};
+use crate::commands::doctor::large_writes;
 use crate::commands::doctor::observations::{Observations, Round};
 
 /// A key with this share of a busy shard is hot.
@@ -28,7 +29,9 @@ pub(super) fn findings(seen: &Observations) -> Vec<Finding> {
     let explained = seen.placement().into_iter().flat_map(|placement| &placement.explained);
     let others =
         explained.filter(|it| !hot.contains_key(&it.shard.shard.id)).filter_map(|it| hot_shard(seen, it));
-    let mut findings: Vec<Finding> = others.collect();
+    // An import makes any shard busy, and usually has sequential keys.
+    let mut findings: Vec<Finding> =
+        if large_writes::are_most_work(seen) { Vec::new() } else { others.collect() };
     findings.extend(hot.into_values());
     findings.extend(competing_writes(seen));
     findings.extend(slowed_callers(seen));

@@ -86,9 +86,7 @@ fn expiry_backlog(seen: &Observations) -> Option<Finding> {
             "Its leader {} has not caught up, and reads still return these keys.",
             seen.name(node)
         ),
-        next_step:
-            "If this time grows, write keys with a time to live more slowly, as with `quorate import --rate`."
-                .to_owned(),
+        next_step: "If this time grows, write keys with a time to live more slowly.".to_owned(),
     })
 }
 
