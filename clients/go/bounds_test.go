@@ -241,7 +241,7 @@ func TestBoundDoesNotHideANewKeyFromAScan(t *testing.T) {
 func TestTransactionThatReadsAHotKeyCommitsAmongAdditions(t *testing.T) {
 	db := connect(t, Config{})
 	// The additions then take all permits, as more than a thousand goroutines would.
-	db.sender.small = make(permits, 200)
+	db.sender.small.capacity = 200
 	rush, stop := context.WithCancel(t.Context())
 	var buyers sync.WaitGroup
 	defer buyers.Wait()

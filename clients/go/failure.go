@@ -54,6 +54,11 @@ type failure struct {
 
 var failureClosed = &failure{reason: "CLOSED", message: "the client is closed"}
 
+var failureNoPermit = &failure{
+	reason:  "OVERLOADED",
+	message: "this client has too many requests in progress; start fewer at once, or allow more time",
+}
+
 // notSent is the failure of an attempt that no node can have received.
 func notSent(address string, cause any) *failure {
 	message := fmt.Sprintf("%s: %v", address, cause)

@@ -185,7 +185,7 @@ func TestThirdRunDelaysWritesAndNeedsNoPermit(t *testing.T) {
 		runs := 0
 		is(t, db.Transact(t.Context(), func(tx *Tx) error {
 			if runs++; runs == 3 {
-				db.sender.small = make(permits)
+				db.sender.small.capacity = 0
 			}
 			tx.GetMany([]string{"a", "b"})
 			tx.Scan(Prefix("range/"))

@@ -118,6 +118,7 @@ type batchGetResponse struct {
 
 type deleteRangeRequest struct {
 	Range     *keyRange `pb:"1"`
+	Limit     uint32    `pb:"2"`
 	Keyspace  string    `pb:"5"`
 	ResumeKey string    `pb:"6"`
 }

@@ -250,6 +250,7 @@ func TestPartlyDeletedRangeIsUnknownAndContinues(t *testing.T) {
 			equal(t, must(err.Resolve(t.Context())).Deleted, 5)
 		}
 		equal(t, sent[deleteRangeRequest](s, 2).ResumeKey, "m")
+		equal(t, sent[deleteRangeRequest](s, 2).Limit, 1000)
 	})
 }
 

@@ -3,6 +3,7 @@
 package quorate
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"math/rand/v2"
@@ -17,19 +18,17 @@ const (
 	doublingsMax = 5
 	// With less time, a retry would probably only make the outcome of a write unknown.
 	attemptMin = 100 * time.Millisecond
+	// The same for a large write at an overloaded node, which may begin it late in the attempt.
+	attemptMinOverloaded = time.Second
 
+	// A longer message never shares a stream or a connection with small requests.
 	smallBytesMax = 64 << 10
-	// The first attempt of a large request has time for a link of 2 Mbit/s.
+	// The first attempt of such a message has time for a link of 2 Mbit/s.
 	timePerByte = 4 * time.Microsecond
 
 	backoffFirst = 10 * time.Millisecond
 	// A new leader is usually elected within a second. A longer wait would prolong the outage for the client.
 	backoffMax = 250 * time.Millisecond
-
-	// Attempts in progress. Further ones wait in the client, where their time does not run out.
-	smallAttemptsMax = 1024
-	largeAttemptsMax = 8
-	watchOpeningsMax = 64
 
 	routeCheckInterval = 2 * time.Second
 	// The least time between two returns to an address. A node can be ready and still fail each request.
@@ -50,9 +49,6 @@ type transport interface {
 	maybeRereadToken() bool
 	close()
 }
-
-// permits limits the attempts in progress. The nil value has no limit.
-type permits chan struct{}
 
 // sender is shared by all goroutines and keyspaces of a client.
 type sender struct {
@@ -75,9 +71,9 @@ type sender struct {
 
 func newSender(t transport, r *routes, timeout time.Duration, log *slog.Logger) *sender {
 	s := &sender{transport: t, routes: r, timeout: timeout, log: log, lines: newLines()}
-	s.small = make(permits, smallAttemptsMax)
-	s.large = make(permits, largeAttemptsMax)
-	s.watches = make(permits, watchOpeningsMax)
+	s.small.capacity = smallAttemptsMax
+	s.large.capacity = largeCostMax
+	s.watches.capacity = watchOpeningsMax
 	s.life, s.stop = context.WithCancel(context.Background())
 	s.searcher = newSearcher(s.life, t, r)
 	s.tasks.Go(s.maintainRoutes)
@@ -96,6 +92,7 @@ func (s *sender) close() {
 type request struct {
 	method *method
 	body   []byte
+	keys   int           // that a write changes or checks; 0 for a read
 	write  *pendingWrite // nil for a read
 	pin    *clusterPin   // nil unless the request is one of several pages
 	target target        // zero unless the first attempt may go to the leader
@@ -110,29 +107,45 @@ func send[R any](ctx context.Context, s *sender, r request, isComplete func(*R) 
 		defer cancel()
 	}
 
-	lane, limit := s.small, attemptFirst
+	permit, limit := s.permitFor(r), attemptFirst
 	if len(r.body) > smallBytesMax {
-		lane, limit = s.large, attemptFirst+time.Duration(len(r.body))*timePerByte
-	}
-	if r.method.use != useSmall {
-		lane = nil
+		limit += time.Duration(len(r.body)) * timePerByte
 	}
 
 	var responses []R
 	try := func(ctx context.Context, address string) (f *failure) {
+		sent := r
+		if s.isLarge(permit) && permit.others >= sharingAttemptsMax {
+			sent.method = r.method.apart(useLarge)
+		}
 		for {
-			responses, f = sendOnce(ctx, s, address, r, isComplete)
+			responses, f = sendOnce(ctx, s, address, sent, isComplete)
 			if f == nil || r.write == nil || !r.write.record(f, &s.clock) {
 				return f
 			}
 		}
 	}
 	began := time.Now()
-	f := s.repeat(ctx, lane, limit, try, func() (bool, *failure) { return s.tryLeader(ctx, &r, try) })
-	if f == nil && lane == s.small {
+	f := s.repeat(ctx, permit, limit, try, func() (bool, *failure) { return s.tryLeader(ctx, &r, try) })
+	if f == nil && permit != nil && len(r.body) <= smallBytesMax {
 		s.direct.recordTime(time.Since(began))
 	}
 	return responses, f
+}
+
+func (s *sender) permitFor(r request) *permit {
+	if r.method.use != useSmall {
+		return nil
+	}
+	cost := len(r.body) + r.keys*keyCost
+	if r.write != nil && cost >= largeCost || len(r.body) > smallBytesMax {
+		return s.large.newPermit(cost)
+	}
+	return s.small.newPermit(1)
+}
+
+func (s *sender) isLarge(p *permit) bool {
+	return p != nil && p.permits == &s.large
 }
 
 func sendOnce[R any](
@@ -197,6 +210,7 @@ type shortcut func() (isSent bool, f *failure)
 // retries is what one request knows of its earlier attempts.
 type retries struct {
 	limit         time.Duration // of the first attempt
+	overloadedMin time.Duration // replaces a shorter attemptMin after a refusal for overload
 	tried         []string      // since the last pause
 	timeouts      int
 	hasMetSilence bool
@@ -214,16 +228,25 @@ func (r *retries) nextLimit(isSilenceExplained bool) time.Duration {
 
 // repeat makes attempts until one succeeds, and otherwise returns the failure to report. The context has a
 // deadline, and limit is the time of the first attempt. tryFirst may be nil.
-func (s *sender) repeat(ctx context.Context, lane permits, limit time.Duration, try attempt, tryFirst shortcut) *failure {
+func (s *sender) repeat(ctx context.Context, permit *permit, limit time.Duration, try attempt, tryFirst shortcut) *failure {
 	var reported *failure
 	r := retries{limit: limit}
 	total := timeLeft(ctx)
-	for attempts := 1; s.acquire(ctx, lane); attempts++ {
+	if s.isLarge(permit) {
+		r.overloadedMin = min(attemptMinOverloaded, total/2)
+	}
+	for attempts := 1; ctx.Err() == nil && s.life.Err() == nil; attempts++ {
+		if !s.acquire(ctx, permit) {
+			reported = cmp.Or(reported, failureNoPermit)
+			s.waitForEnd(ctx)
+			break
+		}
+
 		// Only with the permit, since a route can expire during the wait for it.
 		if attempts == 1 && tryFirst != nil {
 			began := time.Now()
 			if isSent, f := tryFirst(); isSent {
-				lane.release()
+				permit.release()
 				if f == nil || f.isFinalAtLeader() {
 					return f
 				}
@@ -233,7 +256,7 @@ func (s *sender) repeat(ctx context.Context, lane permits, limit time.Duration, 
 		}
 
 		address, f := s.tryNext(ctx, &r, try)
-		lane.release()
+		permit.release()
 		if f == nil {
 			return nil
 		}
@@ -252,7 +275,7 @@ func (s *sender) repeat(ctx context.Context, lane permits, limit time.Duration, 
 			s.routes.leave(address, r.tried)
 		}
 		if f.staysAtNode() || slices.Contains(r.tried, s.routes.next(r.tried)) {
-			s.pause(ctx, f.retryAfter+doubled(backoffFirst, backoffMax, attempts, rand.Float64()))
+			s.pause(ctx, &r, f, attempts)
 			r.tried = nil
 		} else if timeLeft(ctx) < min(attemptMin, total/2) {
 			s.waitForEnd(ctx)
@@ -292,7 +315,7 @@ func (s *sender) leaveLeader(ctx context.Context, r *retries, f *failure, began 
 		r.timeouts++
 	}
 	if f.staysAtNode() {
-		s.pause(ctx, f.retryAfter+doubled(backoffFirst, backoffMax, 1, rand.Float64()))
+		s.pause(ctx, r, f, 1)
 	} else if timeLeft(ctx) < attemptMin {
 		s.waitForEnd(ctx)
 	}
@@ -352,43 +375,36 @@ func (s *sender) tryWithin(ctx context.Context, limit time.Duration, address str
 	return f
 }
 
-// acquire returns false if the context or the client has ended.
-func (s *sender) acquire(ctx context.Context, lane permits) bool {
-	if ctx.Err() != nil || s.life.Err() != nil {
-		return false
-	}
-	if lane == nil {
+// acquire returns false if the permit is not granted in time, or the context or the client has ended.
+func (s *sender) acquire(ctx context.Context, permit *permit) bool {
+	granted := permit.ask()
+	if granted == nil {
 		return true
-	}
-	select {
-	case lane <- struct{}{}:
-		return true
-	default:
 	}
 
 	// A write that is sent just before its deadline would have an unknown outcome.
 	left := timeLeft(ctx)
 	select {
-	case lane <- struct{}{}:
+	case <-granted:
 		return true
 	case <-time.After(left - min(attemptFirst, left/2)):
-		s.waitForEnd(ctx)
 	case <-ctx.Done():
 	case <-s.life.Done():
 	}
+	permit.release()
 	return false
-}
-
-func (lane permits) release() {
-	if lane != nil {
-		<-lane
-	}
 }
 
 // pause waits before a retry. Without time for one it waits for the deadline, or a program that floods a node
 // would send its next request at once.
-func (s *sender) pause(ctx context.Context, wait time.Duration) {
-	if wait+attemptMin > timeLeft(ctx) {
+func (s *sender) pause(ctx context.Context, r *retries, f *failure, attempts int) {
+	wait := f.retryAfter + doubled(backoffFirst, backoffMax, attempts, rand.Float64())
+	needed := attemptMin
+	if f.reason == "OVERLOADED" {
+		needed = max(needed, r.overloadedMin)
+	}
+
+	if wait+needed > timeLeft(ctx) {
 		s.waitForEnd(ctx)
 	} else {
 		s.sleep(ctx, wait)

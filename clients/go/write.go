@@ -16,6 +16,8 @@ const (
 	writeBytesMax = 4 << 20
 	// More than the encoding of 1,000 conditions and 1,000 operations adds.
 	framingBytesMax = 64 << 10
+	// The keys in one write of a range deletion. More would delay the other requests of the shard.
+	deletionStepKeys = 1000
 )
 
 // Written is the result of a write.
@@ -116,6 +118,7 @@ type preparedWrite struct {
 	method     *method
 	body       []byte
 	target     target
+	operations int
 	conditions []condition // that of the lock first, and those of bounds last
 	additions  int
 	lock       *Lock
@@ -123,7 +126,7 @@ type preparedWrite struct {
 }
 
 func (c *Client) prepare(ops []Op, conditions []Condition, lock *Lock) (*preparedWrite, error) {
-	w := &preparedWrite{sender: c.sender, method: c.method(methodWrite), lock: lock}
+	w := &preparedWrite{sender: c.sender, method: c.method(methodWrite), operations: len(ops), lock: lock}
 	err := c.err
 	if lock != nil {
 		err = cmp.Or(err, lock.checkFor(c))
@@ -161,7 +164,7 @@ func (c *Client) prepare(ops []Op, conditions []Condition, lock *Lock) (*prepare
 }
 
 func (w *preparedWrite) send(ctx context.Context, pending pendingWrite) (Written, error) {
-	write := request{method: w.method, body: w.body, write: &pending}
+	write := request{method: w.method, body: w.body, keys: w.operations + len(w.conditions), write: &pending}
 	// Locks and urgent runs have connections of their own. The link of a large write would seem silent.
 	if w.method == methodWrite && len(w.body) <= smallBytesMax-idsBytes && !pending.isUncertain {
 		write.target = w.target
@@ -216,9 +219,9 @@ func (w *preparedWrite) refusal(failed *writeResponseConditionFailed) error {
 	return err
 }
 
-// DeleteRange deletes keys in several writes, and returns their number. Only [All] deletes every key; an empty
-// prefix is refused. If it fails after some deletions, the error is [ErrUnknownOutcome], and Resolve continues.
-// It takes no option yet.
+// DeleteRange deletes keys in writes of up to 1,000, and returns their number. Only [All] deletes every key; an
+// empty prefix is refused. If it fails after some deletions, the error is [ErrUnknownOutcome], and Resolve
+// continues. It takes no option yet.
 func (c *Client) DeleteRange(ctx context.Context, keys Range, opts ...Option) (int, error) {
 	_, err := parseOptions("DeleteRange", "", 0, opts)
 	if err = cmp.Or(c.err, keys.check(), err); err != nil {
@@ -228,7 +231,8 @@ func (c *Client) DeleteRange(ctx context.Context, keys Range, opts ...Option) (i
 		return 0, invalid("range", "it contains every key; to delete them all, use All")
 	}
 
-	deletion := rangeDeletion{sender: c.sender, rest: deleteRangeRequest{Range: &keys.keys, Keyspace: c.keyspace}}
+	first := deleteRangeRequest{Range: &keys.keys, Limit: deletionStepKeys, Keyspace: c.keyspace}
+	deletion := rangeDeletion{sender: c.sender, rest: first}
 	written, err := deletion.finish(ctx)
 	return written.Deleted, err
 }
@@ -252,7 +256,7 @@ func (d *rangeDeletion) finish(ctx context.Context) (Written, error) {
 		if !d.step.isUncertain {
 			d.step = d.sender.clock.newWrite()
 		}
-		step := request{method: methodDeleteRange, body: encode(&d.rest), write: &d.step}
+		step := request{method: methodDeleteRange, body: encode(&d.rest), keys: deletionStepKeys, write: &d.step}
 		responses, f := send(ctx, d.sender, step, isComplete)
 		if f != nil {
 			return Written{Deleted: d.deleted}, d.toError(f)
