@@ -5,11 +5,11 @@ import pytest
 import quorate
 from quorate import ops
 from quorate._rules import locks
-from quorate._rules.effects import Wait
+from quorate._rules.effects import WRITE, Call, Wait
 from quorate._rules.sender import Lane
 from quorate._rules.turns import BYTES_MAX, Turns
 
-from .script import Script, done
+from .script import After, Script, done, refusal
 
 
 def occupy(script, lane=Lane.SMALL):
@@ -55,6 +55,44 @@ def test_attempt_after_a_wait_has_all_its_time_at_the_current_node():
     end()
     assert script.run(steps) == 7
     assert [(call.address, call.timeout) for call in script.calls] == [("b", 2)]
+
+
+def begin(script, keys, value_bytes):
+    """Runs a write up to its first attempt or wait. Returns its steps and that effect."""
+    steps = script.keys.write([ops.put(f"{key:03}", bytes(value_bytes)) for key in range(keys)])
+    effect = next(steps)
+    while isinstance(effect, Call) and effect.method is not WRITE:
+        effect = steps.send(script.perform(effect))
+    return steps, effect
+
+
+@pytest.mark.parametrize(("keys", "value_bytes", "sent"), [(1, 60_000, 69), (100, 10, 151)])
+def test_large_writes_are_limited_by_their_cost_and_delay_no_small_one(keys, value_bytes, sent):
+    script = Script(done(7))
+    writes = [begin(script, keys, value_bytes) for _ in range(300)]
+    calls = [effect for _, effect in writes if isinstance(effect, Call)]
+    assert [call.is_large for call in calls] == [False] * 2 + [True] * (sent - 2)
+    assert (script.run(put(script)), script.time, script.calls[0].is_large) == (7, 0, False)
+
+
+def test_retry_of_a_large_write_without_a_deadline_keeps_its_place():
+    script = Script()
+    script.keys = script.keys.with_timeout(None)
+    first, _ = begin(script, 3, 10**6)
+    script.time = 1
+    (second, _), (_third, third_wait) = begin(script, 3, 10**6), begin(script, 3, 10**6)
+    script.perform(first.send(refusal("overloaded", 0)))
+    first_wait = next(first)
+    second.close()
+    assert (first_wait.turn.is_granted, third_wait.turn.is_granted) == (True, False)
+
+
+@pytest.mark.parametrize(("value_bytes", "attempts"), [(60_000, 5), (100, 6)])
+def test_large_write_is_not_repeated_at_an_overloaded_node_in_its_last_second(value_bytes, attempts):
+    script = Script(otherwise=After(1.8, refusal("overloaded", 0)))
+    with pytest.raises(quorate.Unavailable):
+        script.run(script.keys.put(ops.put("k", bytes(value_bytes)), [], None))
+    assert script.addresses == "a" * attempts
 
 
 def test_locks_do_not_wait_for_other_requests():

@@ -153,6 +153,7 @@ def test_each_step_of_a_range_deletion_has_a_new_id():
     assert delete_prefix(script) == 5
     assert [request.resume_key for request in script.requests] == [b"", b"p5"]
     assert len(set(ids(script))) == 2
+    assert [request.limit for request in script.requests] == [1_000, 1_000]
 
 
 @pytest.mark.parametrize("failure", [UNKNOWN, NO_LEADER])

@@ -21,6 +21,8 @@ from quorate.v1 import kv_pb2
 from quorate.v1.kv_pb2 import Answered, Condition, Freshness, KeyRange, Operation
 
 WRITE_BYTES_MAX = 4_194_304
+# The keys in one write of a range deletion. More would delay the other requests of the shard.
+DELETION_STEP_KEYS = 1_000
 
 
 @dataclass(frozen=True)
@@ -110,7 +112,7 @@ class Keys:
     keyspace: str = ""
     session: Session | None = None
     lane: Lane | None = None
-    """For gets, scans and writes. `None`: the lane for their size, and small ones may go to the leader."""
+    """For gets, scans and writes. `None`: the lane for their cost, and small ones may go to the leader."""
 
     def within(self, keyspace: str) -> "Keys":
         # In the protocol, an empty name means all keys of the cluster.
@@ -225,7 +227,8 @@ class Keys:
         )
         _check_size(request)
         shortcut = self._shortcut(_first_key(request.operations), is_write=True)
-        response = yield from self.sender.write(WRITE, request, write, self.deadline(), self.lane, shortcut)
+        keys, deadline = len(request.operations) + len(request.conditions), self.deadline()
+        response = yield from self.sender.write(WRITE, request, keys, write, deadline, self.lane, shortcut)
         if shortcut is not None:
             shortcut.observe(response.answered)
         self.observe(response.answered, response.answered.as_of)
@@ -271,7 +274,8 @@ class Keys:
             raise arguments.invalid("all", "cannot be combined with prefix, start or end")
         if not is_bounded and not is_all:
             raise arguments.invalid("range", "it contains every key; to delete them all, pass all=True")
-        return self._delete_rest(kv_pb2.DeleteRangeRequest(range=keys, keyspace=self.keyspace), 0, None)
+        request = kv_pb2.DeleteRangeRequest(range=keys, limit=DELETION_STEP_KEYS, keyspace=self.keyspace)
+        return self._delete_rest(request, 0, None)
 
     def read_fields(self, mode: ReadMode) -> dict[str, Any]:
         """The fields that the requests of all reads have."""
@@ -314,7 +318,10 @@ class Keys:
                 if not response.resume_key:
                     return deleted
                 request = kv_pb2.DeleteRangeRequest(
-                    range=request.range, keyspace=self.keyspace, resume_key=response.resume_key
+                    range=request.range,
+                    limit=request.limit,
+                    keyspace=self.keyspace,
+                    resume_key=response.resume_key,
                 )
 
     def _delete_step(
@@ -322,7 +329,8 @@ class Keys:
     ) -> Steps[Any]:
         write = PendingWrite(self.sender.ids, request_id)
         try:
-            return (yield from self.sender.write(DELETE_RANGE, request, write, self.deadline()))
+            deadline = self.deadline()
+            return (yield from self.sender.write(DELETE_RANGE, request, request.limit, write, deadline))
         except QuorateError as error:
             if not deleted or isinstance(error, UnknownOutcome):
                 raise

@@ -247,14 +247,14 @@ class Shortcut:
         self._is_taken = False
         self._route: Route | None = None
 
-    def take_peer(self, size: int, timeout: float) -> Peer | None:
+    def take_peer(self, is_apart: bool, timeout: float) -> Peer | None:
         """The leader for the next attempt. `None`: the attempt goes to the own node."""
         if self._is_taken:
             return None
         self._is_taken = True
         self._route = route = self._shards.find(self._keyspace, self._key)
-        # A large request can keep a slow link silent for a long time.
-        if route is None or size > retries.SMALL_BYTES_MAX or timeout < TIMEOUT_MIN:
+        # Large requests can keep a slow link silent for a long time.
+        if route is None or is_apart or timeout < TIMEOUT_MIN:
             return None
 
         leaders, routes = self._leaders, self._leaders.routes

@@ -23,7 +23,7 @@ from quorate.v1.kv_pb2 import Operation
 HELD_PAIRS_MAX = 4_096
 HELD_BYTES_MAX = 16 * 2**20
 BATCH_PAIRS_MAX = 128
-# With its framing, a batch is a small request. A larger pair is sent alone.
+# With its framing, a batch has the short attempts of a small request. A larger pair is sent alone.
 BATCH_BYTES_MAX = SMALL_BYTES_MAX - 4_096
 # Writes in progress. Full: pairs wait in batches, which grow meanwhile.
 WRITES_MAX = 16

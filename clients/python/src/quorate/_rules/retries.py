@@ -17,6 +17,8 @@ BACKOFF_FIRST = 0.01
 BACKOFF_MAX = 0.25
 # With less time, a retry would probably only make the outcome of a write unknown.
 ATTEMPT_MIN = 0.1
+# The same for a large write at an overloaded node, which may begin it late in the attempt.
+ATTEMPT_MIN_OVERLOADED = 1.0
 # A node that asks for such a wait cannot serve the request for some time. Elections take less.
 WAIT_LONG = 1.0
 # With a shorter wait, an overloaded node has a turn for the request. With this one, it has none left.

@@ -22,7 +22,7 @@ from quorate._rules.pins import ClusterPin
 from quorate._rules.retries import ATTEMPT_FIRST, SMALL_BYTES_MAX
 from quorate._rules.routes import Routes
 from quorate._rules.search import Searcher
-from quorate._rules.turns import Turn, Turns
+from quorate._rules.turns import KEY_COST, LARGE_COST, Turn, Turns
 from quorate.types import Direct
 from quorate.v1.cluster_pb2 import StatusRequest, StatusResponse
 
@@ -30,8 +30,10 @@ T = TypeVar("T")
 
 # How often a request in a line looks at the probe. This causes no traffic.
 LINE_POLL = 0.1
-# Turns go by deadline, so that retries and commits precede new work. A longer one counts as this one.
+# Small requests go by deadline, so that commits precede new work. A longer one counts as this one.
 DUE_MAX = 60.0
+# With more large attempts in progress, further ones leave the stream and the connection of small requests.
+SHARING_ATTEMPTS_MAX = 2
 # A request waits for the check of a given address at most this long, and at most this share of its time.
 RETURN_CHECK_MAX = 0.25
 RETURN_CHECK_SHARE = 0.1
@@ -43,8 +45,8 @@ LOCK_ATTEMPT_SHARE = 1 / 3
 IDLE_PAUSE = 5.0
 IDLE_ROUND_MAX = 30.0
 
-Attempt: TypeAlias = Callable[[str, float], Steps[T | Failure]]
-"""Tries a request at the node with the given address, for at most the given time."""
+Attempt: TypeAlias = Callable[[str, float, bool], Steps[T | Failure]]
+"""Tries a request at an address, for at most the given time, and if told so apart from small requests."""
 
 
 class Lane(Enum):
@@ -64,9 +66,11 @@ class _Progress:
     """The attempts of one request."""
 
     address: str
+    began: float
     deadline: float
     place: retries.Place
     size: int
+    cost: int
     is_write: bool
     lane: Lane
     attempts: int = 0
@@ -75,6 +79,17 @@ class _Progress:
     attempted: dict[str, None] = field(default_factory=dict)
     tried_since_wait: set[str] = field(default_factory=set)
     check_timeouts: dict[str, int] = field(default_factory=dict)
+
+    @property
+    def due(self) -> float:
+        """The place among the requests that wait for a turn. Retries keep it."""
+        return self.began if self.lane is Lane.LARGE else min(self.deadline, self.began + DUE_MAX)
+
+    def attempt_min(self, failure: Failure) -> float:
+        """The least time for another attempt."""
+        if self.lane is not Lane.LARGE or failure.reason != "OVERLOADED":
+            return retries.ATTEMPT_MIN
+        return max(retries.ATTEMPT_MIN, min(retries.ATTEMPT_MIN_OVERLOADED, (self.deadline - self.began) / 2))
 
 
 class Sender:
@@ -114,10 +129,10 @@ class Sender:
         """The pages of one read share a `pin`."""
         size = request.ByteSize()
 
-        def attempt(address: str, limit: float) -> Steps[Any]:
+        def attempt(address: str, limit: float, is_apart: bool) -> Steps[Any]:
             def send(cluster: bytes) -> Steps[Any]:
                 timeout = min(limit, self.time_left(deadline))
-                return self._call(address, method, request, timeout, size, None, cluster, shortcut)
+                return self._call(address, method, request, timeout, is_apart, None, cluster, shortcut)
 
             if pin is not None:
                 return (yield from pin.attempt(self.follower, address, send, deadline))
@@ -133,17 +148,19 @@ class Sender:
         self,
         method: Method,
         request: Any,
+        keys: int,
         write: PendingWrite,
         deadline: float,
         lane: Lane | None = None,
         shortcut: Shortcut | None = None,
     ) -> Steps[Any]:
+        """The write changes or checks so many `keys`."""
         size = request.ByteSize()
 
-        def attempt(address: str, limit: float) -> Steps[Any]:
+        def attempt(address: str, limit: float, is_apart: bool) -> Steps[Any]:
             def send(cluster: bytes) -> Steps[Any]:
                 timeout, direct = min(limit, self.time_left(deadline)), None if write.cluster else shortcut
-                return self._call(address, method, request, timeout, size, write, cluster, direct)
+                return self._call(address, method, request, timeout, is_apart, write, cluster, direct)
 
             while True:
                 cluster, outcome = yield from self.follower.attempt(
@@ -156,7 +173,7 @@ class Sender:
                 if not write.maybe_replace_id(outcome):
                     return outcome
 
-        outcome = yield from self.repeat(attempt, deadline, lane, size, is_write=True)
+        outcome = yield from self.repeat(attempt, deadline, lane, size, keys, is_write=True)
         if isinstance(outcome, Failure):
             raise write.error(of_write(request, outcome))
         return outcome
@@ -167,13 +184,17 @@ class Sender:
         deadline: float,
         lane: Lane | None,
         size: int = 0,
+        keys: int = 0,
         is_write: bool = False,
         on_failure: Callable[[Failure], None] | None = None,
     ) -> Steps[T | Failure]:
         """The result of the first successful attempt, or the failure to report."""
         yield from self._maybe_return(deadline)
-        lane = lane or (Lane.LARGE if size > SMALL_BYTES_MAX else Lane.SMALL)
-        progress = _Progress(self.routes.current, deadline, retries.Place(self._lines), size, is_write, lane)
+        cost = size + KEY_COST * keys
+        is_large = cost >= LARGE_COST if is_write else size > SMALL_BYTES_MAX
+        lane = lane or (Lane.LARGE if is_large else Lane.SMALL)
+        began, place = self.environment.now(), retries.Place(self._lines)
+        progress = _Progress(self.routes.current, began, deadline, place, size, cost, is_write, lane)
         reported = None
         try:
             while True:
@@ -256,7 +277,7 @@ class Sender:
         began = self.environment.now()
         timeout = min(self.time_left(deadline), ATTEMPT_FIRST)
         outcome: StatusResponse | Failure = yield from self._call(
-            address, STATUS, StatusRequest(), timeout, 0, None, self.routes.cluster_id(address)
+            address, STATUS, StatusRequest(), timeout, False, None, self.routes.cluster_id(address)
         )
         now = self.environment.now()
         if isinstance(outcome, Failure):
@@ -292,7 +313,7 @@ class Sender:
             self.routes.return_to(address, origin)
 
     def _attempt_in_turn(self, attempt: Attempt[T], progress: _Progress, turns: Turns) -> Steps[T | Failure]:
-        turn = turns.join(progress.size, min(progress.deadline, self.environment.now() + DUE_MAX))
+        turn = turns.join(progress.cost, progress.due)
         try:
             if not turn.is_granted and not (yield from self._wait_for_turn(turn, progress)):
                 return NO_TURN
@@ -302,11 +323,13 @@ class Sender:
             unreachable = yield from self.maybe_learn(progress.address, progress.deadline)
             if unreachable := unreachable or (yield from self._maybe_check(progress, limit)):
                 return unreachable
+            is_crowded = progress.lane is Lane.LARGE and turn.others >= SHARING_ATTEMPTS_MAX
+            is_apart = is_crowded or progress.size > SMALL_BYTES_MAX
             began = self.environment.now()
-            outcome = yield from attempt(progress.address, limit)
+            outcome = yield from attempt(progress.address, limit, is_apart)
             is_refused = isinstance(outcome, Failure) and outcome.reason == "UNAUTHENTICATED"
             if is_refused and self._maybe_reread_token():
-                outcome = yield from attempt(progress.address, limit)
+                outcome = yield from attempt(progress.address, limit, is_apart)
             if retries.has_timed_out(self.environment.now() - began, limit):
                 self._count_timeout(progress)
             return outcome
@@ -373,7 +396,7 @@ class Sender:
                 return (yield from self._wait_in_line(progress))
         jitter = self.environment.jitter()
         wait = retries.wait_before_retry(failure, progress.attempts, has_untried, jitter)
-        if wait + retries.ATTEMPT_MIN > self.time_left(progress.deadline):
+        if wait + progress.attempt_min(failure) > self.time_left(progress.deadline):
             return False
         if wait:
             yield Sleep(wait)
@@ -431,7 +454,7 @@ class Sender:
         method: Method,
         request: Any,
         timeout: float,
-        size: int,
+        is_apart: bool,
         write: PendingWrite | None,
         cluster: bytes,
         shortcut: Shortcut | None = None,
@@ -441,11 +464,11 @@ class Sender:
         sent.cluster_id = cluster
         if write is not None:
             sent.request_id = write.id.bytes
-        if shortcut is not None and (peer := shortcut.take_peer(size, timeout)) is not None:
+        if shortcut is not None and (peer := shortcut.take_peer(is_apart, timeout)) is not None:
             return (yield from shortcut.attempt(peer, method, sent, timeout))
 
         began = self.environment.now()
-        outcome = yield Call(address, method, sent, timeout, size > SMALL_BYTES_MAX)
+        outcome = yield Call(address, method, sent, timeout, is_apart)
         if isinstance(outcome, Failure):
             outcome = of_method(address, method, outcome)
         self.note(address, outcome, began)

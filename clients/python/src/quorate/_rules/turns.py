@@ -5,6 +5,11 @@ import threading
 from collections.abc import Callable
 from itertools import count
 
+# The cost of a write is its bytes, and this for each operation and condition. Nodes measure it alike.
+KEY_COST = 256
+# From this cost on, a write is large.
+LARGE_COST = 8 * 2**10
+# It allows 40 MB/s at a round trip of 100 ms.
 BYTES_MAX = 4 * 2**20
 # An attempt counts at least this much, which allows 256.
 BYTES_LEAST = 16 * 2**10
@@ -17,6 +22,8 @@ class Turn:
         self.weight = weight
         self.is_granted = False
         self.has_ended = False
+        self.others = 0
+        """The attempts that were in progress when it was granted."""
         self.wake: Callable[[], object] = lambda: None
         """Called after `is_granted` has become true. A driver sets it before it waits."""
 
@@ -37,9 +44,9 @@ class Turns:
         self._waiting: list[tuple[float, int, Turn]] = []
         self._numbers = count()
 
-    def join(self, size: int, due: float) -> Turn:
-        """A turn for a request of `size` bytes. The caller must `end` it, also if it was not granted."""
-        turn = Turn(min(max(size, BYTES_LEAST), BYTES_MAX))
+    def join(self, cost: int, due: float) -> Turn:
+        """A turn for a request of this cost. The caller must `end` it, also if it was not granted."""
+        turn = Turn(min(max(cost, BYTES_LEAST), BYTES_MAX))
         with self._mutex:
             heapq.heappush(self._waiting, (due, next(self._numbers), turn))
             self._grant()
@@ -58,6 +65,7 @@ class Turns:
             turn = heapq.heappop(self._waiting)[2]
             if not turn.has_ended:
                 self._free -= turn.weight
+                turn.others = self.granted
                 self.granted += 1
                 turn.is_granted = True
                 turn.wake()

@@ -184,7 +184,7 @@ class Watcher:
             raise failure.error()
 
     def _connect(self, deadline: float) -> Steps[Failure | None]:
-        def attempt(address: str, limit: float) -> Steps[Failure | None]:
+        def attempt(address: str, limit: float, _is_apart: bool) -> Steps[Failure | None]:
             until = min(self._sender.environment.now() + limit, deadline)
             send = partial(self._open_at, address, until)
             failure = yield from self._pin.attempt(self._sender.follower, address, send, deadline)
