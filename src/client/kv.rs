@@ -37,6 +37,9 @@ use crate::sender::Sender;
 use crate::watch;
 use crate::watch::{WatchBatch, WatchOptions};
 
+/// The keys in one write of a range deletion without a limit.
+const DELETE_RANGE_KEYS_DEFAULT: u32 = 1_000;
+
 /// Options of a read.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ReadOptions {
@@ -559,9 +562,9 @@ impl Kv {
         Ok((Written { id, outcome, answered }, numbers))
     }
 
-    /// Deletes up to `limit` keys from the start of a range, in one shard. While the result contains
-    /// `resume`, continue with [`Kv::delete_range_on`], which uses a new id. If the call is dropped, the keys
-    /// may have been deleted.
+    /// Deletes up to `limit` keys from the start of a range, in one shard. The limit 0 means 1,000; more keys delay
+    /// the other requests of the shard. While the result contains `resume`, continue with [`Kv::delete_range_on`],
+    /// which uses a new id. If the call is dropped, the keys may have been deleted.
     pub async fn delete_range(
         &self,
         range: KeyRange,
@@ -597,6 +600,7 @@ impl Kv {
             range.start = start;
         }
 
+        let limit = if limit == 0 { DELETE_RANGE_KEYS_DEFAULT } else { limit };
         let kind = WriteKind::Range { range, limit };
         let (id, outcome, _) = self.send_write(kind, resume, options).await?;
         match outcome {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use quorate_api::error::Error;
 use quorate_api::wire::request::{KeyRequest, KeyspaceRequest, Request};
+use quorate_base::types::request::Write;
 
 /// The first attempt of a write has enough time for a link of 2 Mbit/s.
 const BYTES_PER_MS: usize = 250;
@@ -29,7 +30,8 @@ pub(super) struct Patience {
 impl Patience {
     /// `attempt` is the time for the first attempt of a small request.
     pub(super) fn new(attempt: Duration, request: &Request) -> Patience {
-        let transfer = Duration::from_millis((written_bytes(request) / BYTES_PER_MS) as u64);
+        let written_bytes = write_of(request).map_or(0, Write::bytes);
+        let transfer = Duration::from_millis((written_bytes / BYTES_PER_MS) as u64);
         Patience { first: attempt.saturating_add(transfer), wait: request.wait(), doublings: 0, silences: 0 }
     }
 
@@ -61,12 +63,12 @@ pub(super) fn is_silence(address: &str, error: &Error, took: Duration) -> bool {
     has_no_answer && took >= SILENCE_MIN
 }
 
-/// Bytes of the keys and values of a write; 0 for other requests.
-pub(super) fn written_bytes(request: &Request) -> usize {
+/// The write in a request, with or without a keyspace.
+pub(super) fn write_of(request: &Request) -> Option<&Write> {
     match request {
         Request::Keys(KeyRequest::Write(write))
-        | Request::Keyspace(KeyspaceRequest { request: KeyRequest::Write(write), .. }) => write.bytes(),
-        _ => 0,
+        | Request::Keyspace(KeyspaceRequest { request: KeyRequest::Write(write), .. }) => Some(write),
+        _ => None,
     }
 }
 

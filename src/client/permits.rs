@@ -1,64 +1,213 @@
-//! Limits the attempts that a client has in progress.
+//! Limits the attempts that a client has in progress: small requests by their number, and large writes by their cost.
 //!
-//! A node works on a limited number of requests. Further ones would use up the time of their attempts in queues of the
-//! transport, and the outcome of such a write is unknown. So they wait here, where nothing has been sent.
+//! Further ones would use up the time of their attempts in queues of the transport or the node, and the outcome of such a
+//! write is unknown. So they wait here, where nothing has been sent. A small request never waits for a large write.
 //!
 //! A program can stop polling a request while it awaits another one, as with `buffered`. Such a request keeps its permit. So
-//! there are two sets of permits: callers take the *direct* ones if they are free, and only tasks wait for the *queued* ones.
+//! callers hold at most half of the permits, and only tasks wait for one.
 
+use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::Request;
+use quorate_base::env::sync::Locked;
 
-use crate::patience::written_bytes;
+use crate::patience::write_of;
 
-/// Permits in each set. Both together are the calls that a node accepts on one connection. Full: a request waits, and fails as
-/// `Overloaded` shortly before its deadline.
-const PERMITS: usize = 512;
-/// A write takes one more permit for each so many bytes.
-const PERMIT_BYTES: usize = 64 * 1024;
+/// The calls that a node accepts on one connection.
+const SMALL_ATTEMPTS_MAX: usize = 1_024;
+/// The cost of all large writes in progress. It allows 40 MB/s at a round trip of 100 ms.
+const LARGE_COST_MAX: usize = 4 * 1024 * 1024;
 /// The time that a request keeps for its attempt, or half of its time if that is less. A later attempt would probably end with
 /// an unknown outcome.
-const RESERVE: Duration = Duration::from_secs(1);
+const RESERVE: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// The permits for one kind of requests.
+/// The permits of a client. Full: a request waits, and fails as `Overloaded` shortly before its deadline.
 pub(super) struct Permits {
-    direct: Semaphore,
-    queued: Semaphore,
+    small: Lane,
+    large: Lane,
+}
+
+/// The right to make one attempt, or the place of a request that waits for it. Dropping it ends both.
+pub(super) struct Permit<'a> {
+    lane: &'a Lane,
+    weight: usize,
+    /// `None` if a caller holds the permit.
+    place: Option<Place>,
+}
+
+/// Requests wait in the order in which they began, so a retry keeps its place.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    began: Instant,
+    number: u64,
+}
+
+struct Lane {
+    capacity: usize,
+    state: Mutex<LaneState>,
+}
+
+#[derive(Default)]
+struct LaneState {
+    used: usize,
+    used_by_callers: usize,
+    last_number: u64,
+    waiting: BTreeMap<Place, Waiter>,
+}
+
+struct Waiter {
+    weight: usize,
+    grant: oneshot::Sender<()>,
 }
 
 impl Default for Permits {
     fn default() -> Permits {
-        Permits { direct: Semaphore::new(PERMITS), queued: Semaphore::new(PERMITS) }
+        let lane = |capacity| Lane { capacity, state: Mutex::default() };
+        Permits { small: lane(SMALL_ATTEMPTS_MAX), large: lane(LARGE_COST_MAX) }
     }
 }
 
 impl Permits {
-    /// Takes a direct permit, if one is free.
-    pub(super) fn try_take(&self, request: &Request) -> Option<SemaphorePermit<'_>> {
-        self.direct.try_acquire_many(needed(request)).ok()
+    /// Takes a permit for a caller, if one is free and no request waits.
+    pub(super) fn try_take(&self, request: &Request) -> Option<Permit<'_>> {
+        let (lane, weight) = self.lane_and_weight(request);
+        let mut state = lane.state.locked();
+        let is_free = state.waiting.is_empty()
+            && state.used + weight <= lane.capacity
+            && state.used_by_callers + weight <= lane.capacity / 2;
+        if !is_free && weight > 0 {
+            return None;
+        }
+
+        state.used += weight;
+        state.used_by_callers += weight;
+        Some(Permit { lane, weight, place: None })
     }
 
-    /// Waits for a queued permit, for a request with the deadline `end`. Call it only in a task of its own. Cancel-safe.
-    pub(super) async fn wait(&self, request: &Request, end: Instant) -> Result<SemaphorePermit<'_>> {
+    /// Waits for a permit, for a request with the deadline `end`. Call it only in a task of its own. Cancel-safe.
+    pub(super) async fn wait(&self, request: &Request, began: Instant, end: Instant) -> Result<Permit<'_>> {
+        let (lane, weight) = self.lane_and_weight(request);
+        let (grant, granted) = oneshot::channel();
+        let permit = Permit { lane, weight, place: Some(lane.join(began, Waiter { weight, grant })) };
+
         let reserve = RESERVE.min(end.saturating_duration_since(Instant::now()) / 2);
-        let permit = timeout_at(end - reserve, self.queued.acquire_many(needed(request))).await;
-        permit.ok().and_then(|permit| permit.ok()).ok_or_else(|| Error::Overloaded {
-            queue: "this client's queue of requests".to_owned(),
-            retry_after: RETRY_AFTER,
-        })
+        if timeout_at(end - reserve, granted).await.is_err() {
+            let queue = "this client's queue of requests".to_owned();
+            return Err(Error::Overloaded { queue, retry_after: RETRY_AFTER });
+        }
+        Ok(permit)
+    }
+
+    /// A weight is at most the half that callers cannot hold. A watch that waits for changes has none.
+    fn lane_and_weight(&self, request: &Request) -> (&Lane, usize) {
+        match write_of(request).filter(|write| write.is_large()) {
+            Some(write) => (&self.large, write.cost().min(LARGE_COST_MAX / 2)),
+            None => (&self.small, usize::from(request.wait().is_zero())),
+        }
     }
 }
 
-/// The number of permits for a request. A watch that waits for changes needs none.
-fn needed(request: &Request) -> u32 {
-    if !request.wait().is_zero() {
-        return 0;
+impl Drop for Permit<'_> {
+    fn drop(&mut self) {
+        let mut state = self.lane.state.locked();
+        let was_waiting = self.place.is_some_and(|place| state.waiting.remove(&place).is_some());
+        if !was_waiting {
+            state.used -= self.weight;
+        }
+        if self.place.is_none() {
+            state.used_by_callers -= self.weight;
+        }
+        state.grant(self.lane.capacity);
     }
-    (1 + written_bytes(request) / PERMIT_BYTES).min(PERMITS) as u32
+}
+
+impl Lane {
+    fn join(&self, began: Instant, waiter: Waiter) -> Place {
+        let mut state = self.state.locked();
+        state.last_number += 1;
+        let place = Place { began, number: state.last_number };
+        state.waiting.insert(place, waiter);
+        state.grant(self.capacity);
+        place
+    }
+}
+
+impl LaneState {
+    fn grant(&mut self, capacity: usize) {
+        while let Some(first) = self.waiting.first_entry()
+            && self.used + first.get().weight <= capacity
+        {
+            let waiter = first.remove();
+            self.used += waiter.weight;
+            // A waiter that has given up returns the weight with its `Permit`.
+            let _ = waiter.grant.send(());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use tokio::task::unconstrained;
+
+    use super::*;
+    use quorate_api::wire::request::KeyRequest;
+    use quorate_base::types::RequestId;
+    use quorate_base::types::request::{Mutation, Write, WriteKind};
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn write(keys: usize, value_bytes: usize) -> Request {
+        let put = Mutation::Put { key: "k".into(), value: vec![0_u8; value_bytes].into() };
+        let kind = WriteKind::Keys { conditions: Vec::new(), operations: vec![put; keys] };
+        Request::Keys(KeyRequest::Write(Write { id: RequestId([7; 16]), kind }))
+    }
+
+    /// Takes permits until the next request would wait.
+    fn fill<'a>(permits: &'a Permits, request: &Request) -> Vec<Permit<'a>> {
+        let now = Instant::now();
+        let take = || unconstrained(permits.wait(request, now, now + 10 * SECOND)).now_or_never()?.ok();
+        std::iter::from_fn(take).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_writes_are_limited_by_their_cost_and_delay_no_small_one() {
+        for (large, expected) in [(write(1, 60_000), 69), (write(100, 10), 157), (write(4, 1_000_000), 2)] {
+            let permits = Permits::default();
+            let taken = fill(&permits, &large);
+            assert_eq!(taken.len(), expected);
+            assert!(permits.try_take(&write(1, 100)).is_some());
+
+            let began = Instant::now();
+            let late = permits.wait(&large, began, began + 10 * SECOND).await;
+            assert!(matches!(late, Err(Error::Overloaded { .. })));
+            assert_eq!(began.elapsed(), 8 * SECOND);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_request_that_began_first_is_next() {
+        let permits = Permits::default();
+        let large = write(4, 1_000_000);
+        let mut taken = fill(&permits, &write(1, 1_000_000));
+        let now = Instant::now();
+        let mut new = permits.wait(&large, now + SECOND, now + 10 * SECOND).boxed();
+        let mut retry = permits.wait(&large, now, now + 10 * SECOND).boxed();
+        assert!((&mut new).now_or_never().is_none() && (&mut retry).now_or_never().is_none());
+
+        taken.pop();
+        assert!(permits.try_take(&write(1, 60_000)).is_none(), "it would pass those that wait");
+
+        taken.pop();
+        assert!((&mut new).now_or_never().is_none());
+        drop(retry.now_or_never().unwrap().unwrap());
+        assert!(matches!(new.now_or_never(), Some(Ok(_))));
+    }
 }

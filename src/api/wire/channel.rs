@@ -22,7 +22,7 @@ use quorate_base::types::node::{DiskSpace, Member};
 
 use crate::error::{Error, Result};
 use crate::wire::calls::{Failure, Outgoing};
-use crate::wire::client_connectors::ClientConnectors;
+use crate::wire::client_connectors::{ClientConnectors, Sharing};
 use crate::wire::client_streams::ClientStreams;
 use crate::wire::connector::{Connector, KeepAlive};
 use crate::wire::identity::IdentityCell;
@@ -429,7 +429,9 @@ async fn send(peer: &Peer, call: Call) -> Result<Response> {
     let deadline = Instant::now() + call.deadline.min(DEADLINE_MAX);
     let sent = SentCall { what: &peer.what, write: call.request.write_id(), deadline: call.deadline };
     let span = Span::child(if call.forwarded { "forward" } else { "send" }, Kind::Client);
-    if let Some(streams) = peer.client_streams.as_ref().filter(|_| !call.forwarded)
+    let sharing = peer.client_connectors.as_ref().map(|connectors| connectors.sharing(&call));
+    let is_large = matches!(sharing, Some(Sharing::Refused));
+    if let Some(streams) = peer.client_streams.as_ref().filter(|_| !call.forwarded && !is_large)
         && let Some(response) = streams.call(&call, span.as_ref(), sent, deadline).await?
     {
         return Ok(Response::Keys(response));
@@ -442,17 +444,18 @@ async fn send(peer: &Peer, call: Call) -> Result<Response> {
         return stream.call(call.request, sent, deadline).await;
     }
     // Boxed, because its state is several times as large as that of the streams.
-    send_as_call(peer, call, span, sent, deadline).boxed().await
+    send_as_call(peer, call, is_large, span, sent, deadline).boxed().await
 }
 
 async fn send_as_call(
     peer: &Peer,
     call: Call,
+    is_large: bool,
     span: Option<Span>,
     sent: SentCall<'_>,
     deadline: Instant,
 ) -> Result<Response> {
-    let apart = peer.client_connectors.as_ref().and_then(|connectors| connectors.of(&call));
+    let apart = peer.client_connectors.as_ref().and_then(|connectors| connectors.of(&call, is_large));
     let connector = apart.as_ref().unwrap_or_else(|| connector_of(peer, &call.request));
     let connection =
         timeout_at(deadline, connector.connection()).await.map_err(|_| connector.not_connected())??;

@@ -18,6 +18,17 @@ use crate::permits::Permits;
 /// Additional time after the deadline of the node, so that its own error can still arrive.
 const ATTEMPT_GRACE: Duration = Duration::from_millis(100);
 
+/// The times of an attempt and of its request.
+#[derive(Clone, Copy)]
+pub(super) struct AttemptTimes {
+    /// When the request began.
+    pub(super) began: Instant,
+    /// The time limit of the attempt.
+    pub(super) limit: Duration,
+    /// The deadline of the request.
+    pub(super) end: Instant,
+}
+
 /// An attempt that has ended.
 pub(super) struct AttemptOutcome {
     pub(super) address: String,
@@ -35,17 +46,16 @@ impl Sender {
         address: String,
         request: &Request,
         cluster: Option<ClusterId>,
-        limit: Duration,
-        end: Instant,
+        times: AttemptTimes,
     ) -> Result<AttemptOutcome> {
         let Some(_permit) = self.permits_of(request).try_take(request) else {
-            // Wait in a task: a caller that stops polling this future must not keep a queued permit.
-            let queued = self.enqueue(address, request.clone(), cluster, limit, end);
+            // Wait in a task: a caller that stops polling this future must not delay those behind it.
+            let queued = self.enqueue(address, request.clone(), cluster, times);
             return queued
                 .await
                 .map_err(|_| Error::Internal("the task of the request has ended".to_owned()))?;
         };
-        Ok(self.timed_attempt(address, request, cluster, limit, end).await)
+        Ok(self.timed_attempt(address, request, cluster, times).await)
     }
 
     /// Starts a task that waits for a permit and makes the attempt. It ends when the receiver is dropped.
@@ -54,8 +64,7 @@ impl Sender {
         address: String,
         request: Request,
         cluster: Option<ClusterId>,
-        limit: Duration,
-        end: Instant,
+        times: AttemptTimes,
     ) -> oneshot::Receiver<Result<AttemptOutcome>> {
         let (mut done, queued) = oneshot::channel();
         let sender = self.clone();
@@ -63,7 +72,7 @@ impl Sender {
             let outcome = tokio::select! {
                 biased;
                 () = done.closed() => return,
-                outcome = sender.attempt_after_wait(address, &request, cluster, limit, end) => outcome,
+                outcome = sender.attempt_after_wait(address, &request, cluster, times) => outcome,
             };
             drop(done.send(outcome));
         });
@@ -75,17 +84,23 @@ impl Sender {
         address: String,
         request: &Request,
         cluster: Option<ClusterId>,
-        limit: Duration,
-        end: Instant,
+        times: AttemptTimes,
     ) -> Result<AttemptOutcome> {
-        let _permit = self.permits_of(request).wait(request, end).await?;
+        let _permit = match self.permits_of(request).wait(request, times.began, times.end).await {
+            Ok(permit) => permit,
+            // Such a request outlasts the overload of its own client like that of a node.
+            Err(error) if self.outlasts_overload => {
+                return Ok(AttemptOutcome { address, cluster, answer: Err(error), took: Duration::ZERO });
+            }
+            Err(error) => return Err(error),
+        };
 
         // The node may have failed during the wait.
         let now_ms = self.now_ms();
         let has_failed = self.with_routes(|routes| routes.is_avoided(&address, now_ms));
         let address = if has_failed { self.first_address(request) } else { address };
 
-        Ok(self.timed_attempt(address, request, cluster, limit, end).await)
+        Ok(self.timed_attempt(address, request, cluster, times).await)
     }
 
     fn permits_of(&self, request: &Request) -> &Permits {
@@ -103,11 +118,11 @@ impl Sender {
         address: String,
         request: &Request,
         cluster: Option<ClusterId>,
-        limit: Duration,
-        end: Instant,
+        times: AttemptTimes,
     ) -> AttemptOutcome {
         let began = Instant::now();
-        let answer = self.call(&address, request, cluster, limit, end.saturating_duration_since(began)).await;
+        let left = times.end.saturating_duration_since(began);
+        let answer = self.call(&address, request, cluster, times.limit, left).await;
         let took = if answer.is_ok() { Duration::ZERO } else { began.elapsed() };
         AttemptOutcome { address, cluster, answer, took }
     }

@@ -10,7 +10,7 @@ use quorate_api::wire::request::Request;
 use quorate_base::types::ClusterId;
 
 use super::Sender;
-use super::attempt::{AttemptOutcome, other_cluster_at};
+use super::attempt::{AttemptOutcome, AttemptTimes, other_cluster_at};
 use super::retries::Retries;
 use crate::succession::{KnownCluster, votes_needed};
 
@@ -22,13 +22,14 @@ impl Sender {
         mut address: String,
         request: &Request,
         retries: &Retries,
-        end: Instant,
+        began: Instant,
     ) -> Result<AttemptOutcome> {
+        let end = began + retries.end();
+        let times = AttemptTimes { began, limit: retries.attempt_limit(), end };
         let mut has_followed = false;
         loop {
             let cluster = retries.bound_cluster.or_else(|| self.known_cluster());
-            let mut outcome =
-                self.attempt_with_permit(address, request, cluster, retries.attempt_limit(), end).await?;
+            let mut outcome = self.attempt_with_permit(address, request, cluster, times).await?;
             let Err(Error::WrongCluster { actual, .. }) = outcome.answer else {
                 return Ok(outcome);
             };

@@ -265,8 +265,7 @@ impl Sender {
         retries: &mut Retries,
         began: Instant,
     ) -> Result<Result<Response, FailedAttempt>> {
-        let end = began + retries.end();
-        let outcome = self.attempt_in_cluster(address, request, retries, end).await;
+        let outcome = self.attempt_in_cluster(address, request, retries, began).await;
         let AttemptOutcome { address, cluster, answer, took } =
             outcome.map_err(|error| retries.error_before_attempt(error, request.write_id()))?;
 

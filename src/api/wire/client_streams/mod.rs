@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use quorate_base::env::sync::Locked;
 
 use crate::error::{Error, Result};
-use crate::wire::client_connectors::{SMALL_BYTES_MAX, may_be_large};
+use crate::wire::client_connectors::SMALL_BYTES_MAX;
 use crate::wire::client_streams::schedule::Schedule;
 use crate::wire::client_streams::stream::RequestStream;
 use crate::wire::convert::kv;
@@ -64,7 +64,7 @@ impl ClientStreams {
         sent: SentCall<'_>,
         deadline: Instant,
     ) -> Result<Option<KeyResponse>> {
-        let Some((request, keyspace)) = small_request(call) else { return Ok(None) };
+        let Some((request, keyspace)) = key_request(call) else { return Ok(None) };
         let Some(stream) = self.stream_for(request, deadline).await else { return Ok(None) };
 
         let left_ms = deadline.saturating_duration_since(Instant::now()).as_millis();
@@ -174,15 +174,13 @@ impl StreamSlot {
     }
 }
 
-/// The request for keys with its keyspace, unless it needs the connection for large messages.
-fn small_request(call: &Call) -> Option<(&KeyRequest, &str)> {
-    let (request, keyspace) = match &call.request {
-        Request::Keys(request) => (request, ""),
-        Request::Keyspace(within) => (&within.request, within.keyspace.as_str()),
-        Request::Admin(_) | Request::Routing(_) | Request::Raft(..) | Request::Internal(_) => return None,
-    };
-
-    if may_be_large(request, call.deadline) { None } else { Some((request, keyspace)) }
+/// The request for keys with its keyspace.
+fn key_request(call: &Call) -> Option<(&KeyRequest, &str)> {
+    match &call.request {
+        Request::Keys(request) => Some((request, "")),
+        Request::Keyspace(within) => Some((&within.request, within.keyspace.as_str())),
+        Request::Admin(_) | Request::Routing(_) | Request::Raft(..) | Request::Internal(_) => None,
+    }
 }
 
 /// `None`: the stream does not support this kind of request.
