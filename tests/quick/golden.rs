@@ -1166,7 +1166,11 @@ impl Script for RoutesScript {
             ["target", key] => self.shown(key),
             ["reached", key, how] => {
                 let target = self.target(key).expect("the key has a known target");
-                self.routes.reached(target, how == "leads");
+                if how == "leads" {
+                    self.routes.reached_leader(target, std::time::Duration::ZERO);
+                } else {
+                    self.routes.reached(target);
+                }
                 self.shown(key)
             }
             ["refused", key, reason] => self.refused(key, reason),

@@ -8,6 +8,9 @@
 //! 3. If the local replica is missing, cut off from its leader or outdated, the request follows this node's
 //!    routes (`forward_by_key`). The answer updates the routes in `cluster/node/routing/router.rs`.
 //!
+//! A request waits for a slow leader as long as that completes other requests of the shard. The failure of one request never
+//! ends another one. News of another leader ends all of them.
+//!
 //! The other node receives the request in `handler.rs`. Further attempts are the job of `repeat.rs`.
 //!
 //! A node never forwards a request that was forwarded to it. The sending functions are private, so that no
@@ -262,7 +265,10 @@ impl Host {
         let is_weak_read = matches!(&request, Request::Keys(read) if read.is_weak_read());
         let is_linearizable_read =
             !is_weak_read && matches!(&request, Request::Keys(read) if read.read_kind().is_some());
-        let is_write = matches!(request, Request::Keys(KeyRequest::Write(_)));
+        let needs_leader = matches!(
+            request,
+            Request::Keys(KeyRequest::Write(_)) | Request::Internal(InternalRequest::ApplyStep(_))
+        );
         let is_watch = matches!(request, Request::Keys(KeyRequest::WatchShard(_)));
 
         // A replica can often answer a weak read without its leader, so prefer the nearest one.
@@ -270,26 +276,42 @@ impl Host {
             Some(round_trips) if is_weak_read => self.cluster.router.nearest(target, round_trips),
             Some(_) | None => None,
         };
+        let is_shortcut = nearest.is_some_and(|nearest| nearest != target);
         let target = nearest.unwrap_or(target);
 
-        let deadline = attempt_deadline(&request, until.saturating_duration_since(Instant::now()));
         let replaced = async {
             match &self.cluster.round_trips {
-                // The routes keep pointing to the leader, so `route_changed` would end every watch at a follower.
+                // The leader is usually another node, which must not end a watch at a follower.
                 Some(round_trips) if is_watch && nearest.is_some() => {
                     round_trips.failure_of(target.node).await
                 }
-                Some(_) | None => self.route_changed(target).await,
+                Some(_) if is_shortcut => sleep(ANSWER_WAIT_MIN).await,
+                Some(_) | None => {
+                    sleep(ANSWER_WAIT_MIN).await;
+                    self.cluster.router.leader_replaced(target).await;
+                }
             }
         };
-        let answer = self.send_to_leader(target, request, deadline, replaced).await;
+
+        // A silent target gets half of the time, which leaves some for another attempt.
+        let time_left = until.saturating_duration_since(Instant::now());
+        let may_leave = may_leave_silent_target(&request);
+        let is_in_doubt = may_leave && !self.cluster.router.is_working(target);
+        let deadline = if is_in_doubt { time_left / 2 } else { time_left };
+        let answer = tokio::select! {
+            biased;
+            answer = self.send_to_leader(target, request, deadline, replaced) => answer,
+            () = self.cluster.router.silence(target, time_left / 2), if may_leave && !is_in_doubt => {
+                Err(Error::Timeout { what: format!("a request to {}", target.node), after: time_left / 2 })
+            }
+        };
 
         match &answer {
             Ok(Response::Keys(response)) if is_linearizable_read => {
                 self.learn_from_read(target, response.answered())
             }
-            // Only a leader answers a forwarded write.
-            Ok(_) => self.cluster.router.reached(target, is_write),
+            Ok(_) if needs_leader => self.cluster.router.reached_leader(target),
+            Ok(_) => self.cluster.router.reached(target),
             Err(error) => self.cluster.router.refused(target, error),
         }
         decode_answer(answer?)
@@ -299,15 +321,10 @@ impl Host {
     /// would otherwise never redirect this node to its leader.
     fn learn_from_read(&self, target: Target, answers: &[Answered]) {
         match answers.iter().find(|answer| answer.shard == target.shard) {
-            Some(answer) if !answer.leader => self.cluster.router.reached_follower(target),
-            answer => self.cluster.router.reached(target, answer.is_some()),
+            Some(answer) if answer.leader => self.cluster.router.reached_leader(target),
+            Some(_) => self.cluster.router.reached_follower(target),
+            None => self.cluster.router.reached(target),
         }
-    }
-
-    /// Returns when [`ANSWER_WAIT_MIN`] is over and the routes point to another node.
-    async fn route_changed(&self, target: Target) {
-        sleep(ANSWER_WAIT_MIN).await;
-        self.cluster.router.target_changed(target).await;
     }
 }
 
@@ -319,16 +336,13 @@ fn shortened(mut request: Request) -> Request {
     request
 }
 
-/// How much of a request's remaining time one attempt may use.
-fn attempt_deadline(request: &Request, time_left: Duration) -> Duration {
-    match request {
-        // Do not cancel a write early: its outcome would be unknown until the client repeats it. A watch waits on
-        // purpose.
+/// A write is not cancelled early: its outcome would be unknown until the client repeats it. A watch waits on purpose.
+fn may_leave_silent_target(request: &Request) -> bool {
+    !matches!(
+        request,
         Request::Keys(KeyRequest::Write(_) | KeyRequest::WatchShard(_))
-        | Request::Internal(InternalRequest::Etcd(_)) => time_left,
-        // Leave time for another attempt if the target does not answer.
-        _ => time_left / 2,
-    }
+            | Request::Internal(InternalRequest::Etcd(_))
+    )
 }
 
 /// Whether a refusal by the supposed leader shows that the local replica has missed a split, a merge or an

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{Call, Channel, RoutingRequest, ShardRoute};
@@ -46,6 +46,8 @@ pub struct Router {
     /// The number of the routes' last change.
     changed: watch::Sender<u64>,
     asking: Semaphore,
+    /// The routes count time from here.
+    began: Instant,
 }
 
 impl Router {
@@ -64,6 +66,7 @@ impl Router {
             routes: Mutex::default(),
             changed: watch::Sender::new(0),
             asking: Semaphore::new(ASKING_MAX),
+            began: Instant::now(),
         }
     }
 
@@ -105,18 +108,37 @@ impl Router {
         known.ok_or_else(|| Error::NotFound { what: format!("a route to {shard}") })
     }
 
-    /// Returns when the shard's target changes, because another replica leads or requests of other tasks have
-    /// failed. Cancel-safe.
-    pub async fn target_changed(&self, target: Target) {
+    /// Returns when another node than the target is known to lead its shard. Cancel-safe.
+    pub async fn leader_replaced(&self, target: Target) {
         let mut changed = self.changed.subscribe();
-        let elsewhere = |now: Target| now.node != target.node;
+        let is_replaced = || self.with_routes(|routes| routes.has_other_leader(target, self.me.node));
         // The sender exists as long as `self`, so only a change ends the wait.
-        while !self.target_of(target.shard).is_ok_and(elsewhere) && changed.changed().await.is_ok() {}
+        while !is_replaced() && changed.changed().await.is_ok() {}
     }
 
-    /// The target has answered, which shows whether it leads the shard.
-    pub fn reached(&self, target: Target, leads: bool) {
-        self.with_routes(|routes| routes.reached(target, leads));
+    /// See [`Routes::is_working`].
+    pub fn is_working(&self, target: Target) -> bool {
+        self.with_routes(|routes| routes.is_working(target, self.began.elapsed()))
+    }
+
+    /// Returns when the target has completed no request as the leader of its shard for this long, from now on. Cancel-safe.
+    pub async fn silence(&self, target: Target, time: Duration) {
+        let mut silent_for = Duration::ZERO;
+        while silent_for < time {
+            sleep(time - silent_for).await;
+            let since = self.with_routes(|routes| routes.time_since_completion(target, self.began.elapsed()));
+            silent_for = since.unwrap_or(time);
+        }
+    }
+
+    /// See [`Routes::reached`].
+    pub fn reached(&self, target: Target) {
+        self.with_routes(|routes| routes.reached(target));
+    }
+
+    /// See [`Routes::reached_leader`].
+    pub fn reached_leader(&self, target: Target) {
+        self.with_routes(|routes| routes.reached_leader(target, self.began.elapsed()));
     }
 
     /// See [`Routes::reached_follower`].
@@ -127,7 +149,7 @@ impl Router {
     /// The target has failed with this error.
     pub fn refused(&self, target: Target, error: &Error) {
         self.with_routes(|routes| {
-            if !routes.has_given_up(target, error, self.me.node) {
+            if routes.is_news(target, error, self.me.node, self.began.elapsed()) {
                 routes.refused(target, error);
             }
         });

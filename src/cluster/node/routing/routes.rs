@@ -5,14 +5,22 @@
 //! node that is asked in vain reports a better route, or the route is dropped. If two shards overlap, the one
 //! with the higher `bounds` is newer, since a change of bounds raises it in every resulting shard. The older
 //! shard keeps the rest of its range. Keys without a route are looked up again, so gaps are harmless.
+//!
+//! A slow leader is not lost: while it completes requests of a shard, the failure of another one does not change the route.
+//! Only answers that need a majority of that shard count, because a leader can be cut off or stalled and still answer others.
+//! Times are durations since any fixed moment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::time::Duration;
 
 use quorate_api::error::Error;
 use quorate_api::wire::request::ShardRoute;
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{GroupId, Key, KeyRange, NodeId, ShardId};
+
+/// A leader keeps its route for this long after it has completed a request. An election takes longer, so this delays no failover.
+const LEADER_KEPT: Duration = Duration::from_millis(250);
 
 /// The known routes of a node.
 #[derive(Debug)]
@@ -43,6 +51,8 @@ struct KeyPart {
 struct KnownShard {
     shard: ShardDescriptor,
     leader: Option<NodeId>,
+    /// The last node that has completed a request as the leader, and when.
+    completed: Option<(NodeId, Duration)>,
     /// The number of its parts. They are within its range.
     parts: usize,
     /// Failed requests since the last answer.
@@ -100,17 +110,43 @@ impl Routes {
         known.iter().flat_map(|known| &known.shard.replicas).map(|replica| replica.node).collect()
     }
 
-    /// The target has answered, which shows whether it leads the shard.
-    pub fn reached(&mut self, target: Target, leads: bool) {
+    /// Whether another node than the target is known to lead its shard. A failure alone never shows that.
+    pub fn has_other_leader(&self, target: Target, me: NodeId) -> bool {
+        let leader = self.shards.get(&target.shard).and_then(|known| known.leader);
+        leader.is_some_and(|leader| leader != target.node && leader != me)
+    }
+
+    /// The time since the target has last completed a request as the leader of its shard.
+    pub fn time_since_completion(&self, target: Target, now: Duration) -> Option<Duration> {
+        let (node, at) = self.shards.get(&target.shard)?.completed?;
+        (node == target.node).then(|| now.saturating_sub(at))
+    }
+
+    /// Whether the target has just completed a request as the leader of its shard.
+    pub fn is_working(&self, target: Target, now: Duration) -> bool {
+        self.time_since_completion(target, now).is_some_and(|time| time < LEADER_KEPT)
+    }
+
+    /// The target has answered a request that any replica can answer.
+    pub fn reached(&mut self, target: Target) {
         if let Some(known) = self.shards.get_mut(&target.shard) {
-            (known.failures, known.is_redirected) = (0, false);
+            known.failures = 0;
+            known.is_redirected = false;
         }
-        self.set_leader(target.shard, leads.then_some(target.node));
+    }
+
+    /// The target has completed a request as the leader, with a majority.
+    pub fn reached_leader(&mut self, target: Target, now: Duration) {
+        self.reached(target);
+        self.set_leader(target.shard, Some(target.node));
+        if let Some(known) = self.shards.get_mut(&target.shard) {
+            known.completed = Some((target.node, now));
+        }
     }
 
     /// The target has answered a linearizable read as a follower, for which it had to ask the leader. Changes to another replica.
     pub fn reached_follower(&mut self, target: Target) {
-        self.reached(target, false);
+        self.reached(target);
         if let Some(known) = self.shards.get_mut(&target.shard) {
             known.leader.take_if(|leader| *leader == target.node);
             if known.leader.is_none() {
@@ -177,12 +213,17 @@ impl Routes {
         }
     }
 
-    /// Whether an earlier failure has already moved the route away from the target, and this one says nothing new. Otherwise
-    /// concurrent requests to one slow node would count as failures of all replicas, and drop the route.
-    pub fn has_given_up(&self, target: Target, error: &Error, me: NodeId) -> bool {
-        matches!(error, Error::Unavailable { .. } | Error::Timeout { .. } | Error::Unknown { .. })
-            && self.shards.get(&target.shard).is_some_and(|known| known.failures > 0)
-            && self.target_of(target.shard, me) != Some(target)
+    /// Whether a failure says anything about the route. A missing answer does not if the target completes other requests, or if
+    /// an earlier failure has already moved the route away. Otherwise concurrent requests to one silent node would count as
+    /// failures of all replicas, and drop the route.
+    pub fn is_news(&self, target: Target, error: &Error, me: NodeId, now: Duration) -> bool {
+        if !matches!(error, Error::Unavailable { .. } | Error::Timeout { .. } | Error::Unknown { .. }) {
+            return true;
+        }
+
+        let has_failed = self.shards.get(&target.shard).is_some_and(|known| known.failures > 0);
+        let is_left = has_failed && self.target_of(target.shard, me) != Some(target);
+        !is_left && !self.is_working(target, now)
     }
 
     /// The shards whose routes were dropped since the last call, because none of their replicas answered.
@@ -272,6 +313,7 @@ impl Routes {
         let known = KnownShard {
             // The leader stays, unless it is no longer a replica.
             leader: before.filter(|leader| shard.replica_on(*leader).is_some()),
+            completed: None,
             shard,
             parts,
             failures: 0,
@@ -441,7 +483,7 @@ mod tests {
         let unreachable = Error::unavailable("n3", "no connection");
         assert_eq!(refuse(&mut routes, &unreachable), Some(2));
         assert_eq!(refuse(&mut routes, &unreachable), Some(3));
-        routes.reached(routes.target(b"k", ME).unwrap(), false);
+        routes.reached(routes.target(b"k", ME).unwrap());
         assert_eq!(refuse(&mut routes, &Error::invalid("key", "long")), Some(1));
         assert_eq!(refuse(&mut routes, &unreachable), Some(2));
         assert_eq!(refuse(&mut routes, &unreachable), Some(3));
@@ -454,7 +496,7 @@ mod tests {
         let mut routes = routes("1@1[,)");
         let second = routes.target(b"k", NodeId(1)).unwrap();
         assert_eq!(second.node, NodeId(2));
-        routes.reached(second, true);
+        routes.reached_leader(second, Duration::ZERO);
         assert_eq!(routes.target(b"k", ME), Some(second));
         assert_eq!(routes.locate(b"k").unwrap().leader, Some(NodeId(2)));
     }
@@ -476,12 +518,41 @@ mod tests {
         routes.learn(&shard("1@1[,)"), Some(NodeId(1)));
         let slow = routes.target(b"k", ME).unwrap();
         let timeout = Error::unavailable("n1", "it does not answer");
-        assert!(!routes.has_given_up(slow, &timeout, ME));
+        let now = Duration::ZERO;
+        assert!(routes.is_news(slow, &timeout, ME, now));
 
         routes.refused(slow, &timeout);
-        assert!(routes.has_given_up(slow, &timeout, ME));
-        assert!(!routes.has_given_up(routes.target(b"k", ME).unwrap(), &timeout, ME));
-        assert!(!routes.has_given_up(slow, &Error::NotFound { what: "s1".to_owned() }, ME));
+        assert!(!routes.is_news(slow, &timeout, ME, now));
+        assert!(routes.is_news(routes.target(b"k", ME).unwrap(), &timeout, ME, now));
+        assert!(routes.is_news(slow, &Error::NotFound { what: "s1".to_owned() }, ME, now));
+    }
+
+    #[test]
+    fn a_leader_is_kept_only_while_it_completes_requests_of_the_same_shard() {
+        let mut routes = routes("1@2[,m) 2@2[m,)");
+        let [leader, other_shard] = [1, 2].map(|shard| Target { shard: ShardId(shard), node: NodeId(1) });
+        let timeout = Error::Timeout { what: "get".to_owned(), after: Duration::from_millis(20) };
+        let deposed = Error::NotLeader { group: GroupId::Shard(leader.shard), leader: None };
+        routes.reached_leader(leader, Duration::ZERO);
+        assert!(!routes.is_news(leader, &timeout, ME, LEADER_KEPT / 2));
+        assert!(routes.is_news(leader, &deposed, ME, LEADER_KEPT / 2));
+
+        routes.reached(leader);
+        routes.reached_leader(other_shard, LEADER_KEPT);
+        assert!(routes.is_news(leader, &timeout, ME, LEADER_KEPT));
+    }
+
+    #[test]
+    fn only_news_of_another_leader_ends_the_waits_for_a_target() {
+        let mut routes = Routes::default();
+        routes.learn(&shard("1@1[,)"), Some(NodeId(1)));
+        let slow = routes.target(b"k", ME).unwrap();
+        routes.refused(slow, &Error::unavailable("n1", "it does not answer"));
+        assert_ne!(routes.target(b"k", ME), Some(slow));
+        assert!(!routes.has_other_leader(slow, ME));
+
+        routes.learn(&shard("1@1[,)"), Some(NodeId(3)));
+        assert!(routes.has_other_leader(slow, ME));
     }
 
     #[test]
