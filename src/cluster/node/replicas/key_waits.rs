@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use quorate_api::error::Result;
+use quorate_api::error::{Error, Result};
 use quorate_base::types::request::Write;
 use quorate_base::types::transaction::{Attempt, Part, Protect, Step, StepOutcome};
 use quorate_base::types::{Key, RequestId};
@@ -22,6 +22,14 @@ const RETURN_MAX: Duration = Duration::from_millis(500);
 const STUCK_AFTER: Duration = Duration::from_secs(2);
 /// How long a read can delay a write.
 pub const HOLD_MAX: Duration = Duration::from_secs(1);
+/// The reason in the error of a request that has found an intent in its way.
+pub(super) const UNDECIDED: &str =
+    "a write to several shards uses one of the keys and is not decided yet; retry";
+
+/// Whether a step was refused because of an intent that is not expected to be decided soon. The step has stored nothing.
+pub fn is_undecided(error: &Error) -> bool {
+    matches!(error, Error::Unavailable { reason, .. } if reason == UNDECIDED)
+}
 
 /// What keeps a part of a write from storing its intents.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -92,8 +100,9 @@ impl Replica {
         let is_costly = may_wait && step.is_large();
         let wait_max = if is_costly { half_left(until) } else { PREPARE_WAIT.min(half_left(until)) };
         let wait_end = Instant::now() + wait_max;
-        // After a refusal without a wait, the coordinator would send all values again at once.
-        self.wait_until(wait_max, || !self.is_stuck(&claim)).await?;
+        // Other writes wait for a stuck intent at their coordinator, without a place in its window and without intents elsewhere.
+        let stuck_wait_max = if is_costly { wait_max } else { Duration::ZERO };
+        self.wait_until(stuck_wait_max, || !self.is_stuck(&claim)).await?;
         let reserved = self.reservations().reserve(&claim);
         let must_wait = |obstacle| obstacle == Obstacle::Younger || may_wait;
         loop {

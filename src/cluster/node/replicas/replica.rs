@@ -584,6 +584,5 @@ pub fn merge_in_progress(group: &Group) -> Error {
 
 /// The error for a key of another write that is not decided yet. The request had no effect.
 pub(super) fn undecided(group: &Group) -> Error {
-    let reason = "a write to several shards uses one of the keys and is not decided yet; retry";
-    Error::unavailable(group.id(), reason)
+    Error::unavailable(group.id(), super::key_waits::UNDECIDED)
 }

@@ -10,6 +10,7 @@ use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{AttemptQuestion, HoldAction, HoldKeys, InternalRequest, StepRequest};
 use quorate_base::types::transaction::{AttemptState, Step, StepOutcome};
 use quorate_base::types::{Key, RequestId};
+use quorate_cluster::node::replicas::key_waits::is_undecided;
 use quorate_cluster::node::replicas::replica::{Replica, merge_in_progress};
 
 use crate::host::Host;
@@ -37,8 +38,15 @@ pub(super) async fn send_intents(host: &Host, request: StepRequest, until: Insta
     let (context, key) = (Context::of_node(&host.cluster.access, until), key_of(&request.step));
     let repeating = Context { until: until.min(Instant::now() + PATIENCE), ..context };
     let repeatable = Repeatable::Write(RequestId::default());
-    let sent = repeat(repeatable, repeating, silence(host, &key), || apply_step(host, &request, context));
-    timeout_at(until, sent).await.unwrap_or_else(|_| Err(silent()))
+    let attempt = || async {
+        match apply_step(host, &request, context).await {
+            // The coordinator repeats this one, after it has released what other writes need.
+            Err(error) if is_undecided(&error) => Ok(Err(error)),
+            answer => answer.map(Ok),
+        }
+    };
+    let sent = repeat(repeatable, repeating, silence(host, &key), attempt);
+    timeout_at(until, sent).await.map_err(|_| silent())??
 }
 
 /// Returns when the shard with this key has no leader that a majority confirms. That needs no disk and no queue.

@@ -7,7 +7,8 @@
 //! A write with conditions on ranges protects them and looks at them before that, see `ranges.rs`. It begins with the reads of
 //! `precheck.rs`, and so does a write that has waited for another one.
 //!
-//! Under overload, an attempt first waits for its turn: see `windows.rs`.
+//! Under overload, an attempt first waits for its turn: see `windows.rs`. An intent whose first shard is lost refuses the attempt
+//! at once. The write then waits between its attempts, where it has no place in a window.
 //!
 //! The client gets its answer after the commit. Afterwards the intents become versions. If that fails, `recovery.rs` does
 //! it.
@@ -32,6 +33,7 @@ use quorate_base::types::transaction::{
     Attempt, Commit, Elsewhere, Finish, Forget, Part, Prepare, Protect, Step, StepOutcome,
 };
 use quorate_base::types::{Key, KeyRange, NodeId, Timestamp};
+use quorate_cluster::node::replicas::key_waits::is_undecided;
 use quorate_cluster::node::replicas::replica::Replica;
 use quorate_cluster::node::replicas::reservations::{Claim, Reserved};
 use quorate_cluster::node::replicas::write_delays::is_delay;
@@ -60,6 +62,8 @@ const CLEAN_UP_MAX: Duration = Duration::from_millis(250);
 const PAUSE_FIRST: Duration = Duration::from_millis(5);
 /// The pauses become twice as long each time, up to this one.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// The pause after an intent was in the way that is not expected to be decided soon.
+const PAUSE_STUCK: Duration = Duration::from_millis(500);
 /// A request id further ahead of the clock than this is rejected, as for other writes.
 const AHEAD_MS_MAX: u64 = 1_000;
 
@@ -149,7 +153,11 @@ impl Coordinator<'_> {
                 }
             };
 
-            let pause = pause_max.mul_f64(Randomness.below(1_000) as f64 / 1_000.0);
+            let pause = if is_undecided(&error) {
+                PAUSE_STUCK.min(self.until.saturating_duration_since(began) / 2)
+            } else {
+                pause_max.mul_f64(Randomness.below(1_000) as f64 / 1_000.0)
+            };
             pause_max = (pause_max * 2).min(PAUSE_MAX);
             if is_abandoned() || Instant::now() + pause + PAUSE_MAX >= self.until {
                 return (Err(error), None);
@@ -264,14 +272,15 @@ impl Coordinator<'_> {
         (self.until.saturating_duration_since(Instant::now()) / 4 * 3).clamp(CLEAN_UP_MAX, FINISH_MAX)
     }
 
-    /// Takes a place in the window of another shard's leader. Large writes need none: they wait at these leaders, where small
+    /// Takes a place in the window of another shard's leader. Large parts need none: they wait at their leaders, where small
     /// ones pass them.
     async fn wait_for_turn(&self, plan: &AttemptPlan) -> Result<Option<Place>> {
-        if self.write.is_large() || is_injected("crossing-writes-not-limited") {
+        if is_injected("crossing-writes-not-limited") {
             return Ok(None);
         }
 
-        let keys = plan.divided.others.iter().filter_map(|part| part.keys().next());
+        let small_parts = plan.divided.others.iter().filter(|part| !part.is_large());
+        let keys = small_parts.filter_map(|part| part.keys().next());
         let keys = keys.chain(plan.ranges.iter().map(|range| &range.start));
         let leaders: Vec<NodeId> = keys.filter_map(|key| leader_of(self.host, key)).collect();
         let entered = self.host.transactions.windows.enter(leaders.into_iter(), self.write.id);
@@ -318,13 +327,15 @@ impl Coordinator<'_> {
         let answers = self.prepare(plan.attempt, parts, suspect, self.steps_until(plan)).await;
 
         // Record the ranges before returning an error: a failed prepare may have stored its intents.
-        let is_blocked =
-            |number: usize| answers.as_ref().is_ok_and(|all| all[number] == StepOutcome::Blocked);
-        intent_ranges.extend(
-            (0..parts.len()).filter(|number| !is_blocked(*number)).map(|number| range_of(&parts[number])),
-        );
+        for (part, answer) in parts.iter().zip(&answers) {
+            match answer {
+                Ok(StepOutcome::Blocked) => {}
+                Err((error, _)) if is_undecided(error) => {}
+                Ok(_) | Err(_) => intent_ranges.push(range_of(part)),
+            }
+        }
 
-        let answers = answers?;
+        let answers = answers.into_iter().collect::<Result<Vec<_>, _>>()?;
         let elsewhere = plan.divided.elsewhere(&answers, protected).ok_or(AttemptOutcome::Blocked)?;
 
         timestamps.extend(answers.iter().filter_map(|answer| match answer {
@@ -412,30 +423,32 @@ impl Coordinator<'_> {
         Ok((running, AttemptPlan { attempt, first: shard, divided, ranges, is_patient }))
     }
 
-    /// Stores the intents in all other shards. Returns the first error and the key of its shard.
+    /// Stores the intents in all other shards. Returns the answer for each part; an error comes with a key of its shard. If
+    /// the suspect fails, the other parts are not sent, and count as blocked.
     async fn prepare(
         &self,
         attempt: Attempt,
         parts: &[Part],
         suspect: Option<Key>,
         until: Instant,
-    ) -> Result<Vec<StepOutcome>, (Error, Key)> {
+    ) -> Vec<Result<StepOutcome, (Error, Key)>> {
         // Without intents elsewhere, the attempt may wait for older writes too.
         let may_wait = parts.len() == 1 && !self.write.has_ranges();
         let is_suspect = |part: &Part| suspect.as_ref().is_some_and(|key| part.keys().any(|own| own == key));
         let mut first = None;
         if let Some(index) = parts.iter().position(is_suspect) {
-            first = Some((index, self.prepare_part(attempt, &parts[index], may_wait, until).await?));
+            first = Some((index, self.prepare_part(attempt, &parts[index], may_wait, until).await));
         }
 
         let first = &first;
         let prepared = parts.iter().enumerate().map(|(index, part)| async move {
             match first {
-                Some((asked, answer)) if *asked == index => Ok(answer.clone()),
-                _ => self.prepare_part(attempt, part, may_wait, until).await,
+                Some((asked, answer)) if *asked == index => answer.clone(),
+                Some((_, Err(_))) => Ok(StepOutcome::Blocked),
+                Some(_) | None => self.prepare_part(attempt, part, may_wait, until).await,
             }
         });
-        join_all(prepared).await.into_iter().collect()
+        join_all(prepared).await
     }
 
     async fn prepare_part(
