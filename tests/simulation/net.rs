@@ -108,6 +108,8 @@ struct State {
     free_at: BTreeMap<NodeId, Instant>,
     /// The questions about undecided writes that have arrived.
     attempt_questions: u64,
+    /// The writes that have arrived from other nodes.
+    forwarded_writes: u64,
 }
 
 /// The fate of one message.
@@ -148,6 +150,11 @@ impl Net {
     /// How many questions about undecided writes the nodes have asked each other.
     pub fn attempt_questions(&self) -> u64 {
         self.state().attempt_questions
+    }
+
+    /// How many writes the nodes have forwarded to each other.
+    pub fn forwarded_writes(&self) -> u64 {
+        self.state().forwarded_writes
     }
 
     /// The channel of a node or of the clients.
@@ -340,6 +347,9 @@ impl Connection {
         self.net.watch.request(self.from, self.to, &call.request);
         if matches!(call.request, Request::Internal(InternalRequest::AttemptState(_))) {
             self.net.state().attempt_questions += 1;
+        }
+        if call.forwarded && write.is_some() {
+            self.net.state().forwarded_writes += 1;
         }
         // Writes are not duplicated here, because clients retry them under the same id. If a write was
         // reported as rejected, a second copy must not apply it.

@@ -20,7 +20,7 @@ use quorate::types::request::{Condition, Mutation, Operation, ReadKind, Requirem
 use quorate::types::transaction::{Attempt, Part, Prepare, Step, StepOutcome};
 use quorate::types::{Key, KeyRange, NodeId, RequestId, ShardId, Timestamp};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::levels::simulated;
@@ -266,9 +266,9 @@ fn writes_to_several_shards_work_while_the_clock_of_a_leader_is_an_hour_wrong_an
     });
 }
 
-/// Stores an intent on `z` that the first shard must decide. Returns its timestamp.
-async fn store_intent(replica: &Replica) -> Timestamp {
-    let operations = vec![Mutation::Put { key: "z".into(), value: "undecided".into() }];
+/// Stores intents that the first shard must decide. Returns their timestamp.
+async fn store_intents(replica: &Replica, keys: impl IntoIterator<Item = Key>) -> Timestamp {
+    let operations = keys.into_iter().map(|key| Mutation::Put { key, value: "undecided".into() }).collect();
     let prepare = Prepare {
         attempt: Attempt { shard: ShardId(1), term: 1, number: 1 },
         first_key: "a".into(),
@@ -280,21 +280,55 @@ async fn store_intent(replica: &Replica) -> Timestamp {
     timestamp
 }
 
+/// Takes the majority of the first shard only: it keeps two voters, and one of them crashes. Returns that node.
+async fn lose_first_shard(cluster: &mut Cluster, clock: &Clock) -> NodeId {
+    let leader = leader_of(cluster, "z").0;
+    let lost = cluster.ids().into_iter().find(|node| *node != leader).unwrap();
+    let first = leader_of(cluster, "a").1.reader().descriptor();
+    let admin = Admin::new(client(&[leader], cluster, clock));
+    admin.remove_replica(first.id, first.replica_on(leader).unwrap().id, None).await.unwrap();
+    kill(cluster, lost);
+    sleep(SETTLED).await;
+    lost
+}
+
+#[test]
+fn writes_that_wait_for_the_intents_of_a_lost_shard_delay_no_other_writes() {
+    /// Several times the places of a window.
+    const WAITING: usize = 400;
+    simulated(async |cluster| {
+        let clock = three_shards(cluster).await;
+        lose_first_shard(cluster, &clock).await;
+        let keys = |number: usize| ["m", "z"].map(|prefix| Key::from(format!("{prefix}/{number}")));
+        store_intents(&leader_of(cluster, "z").1, (0..WAITING).map(|number| keys(number)[1].clone())).await;
+        sleep(SETTLED).await;
+
+        let coordinator = [leader_of(cluster, "m").0];
+        let crowd = Kv::new(client(&coordinator, cluster, &clock));
+        let mut waiting = JoinSet::new();
+        for number in 0..WAITING {
+            let kv = crowd.clone();
+            let puts = keys(number).map(|key| Operation::Put { key, value: "1".into() });
+            waiting.spawn(async move { kv.write(Vec::new(), puts.into(), WriteOptions::default()).await });
+            sleep(Duration::from_millis(2)).await;
+        }
+
+        let other = Kv::new(client(&coordinator, cluster, &clock));
+        for number in WAITING..WAITING + 10 {
+            let written = timeout(Duration::from_millis(250), count(&other, &[], keys(number))).await;
+            written.expect("waiting writes have all places of the window");
+            sleep(Duration::from_millis(200)).await;
+        }
+    });
+}
+
 #[test]
 fn an_undecided_write_delays_only_reads_of_the_past_of_its_own_keys() {
     simulated(async |cluster| {
         let clock = three_shards(cluster).await;
         count(&kv(cluster, &clock), &[], ["y", "z"]).await;
-        let (leader, replica) = leader_of(cluster, "z");
-        let lost = cluster.ids().into_iter().find(|node| *node != leader).unwrap();
-
-        // With two voters, one crash takes the majority of the first shard only.
-        let first = leader_of(cluster, "a").1.reader().descriptor();
-        let admin = Admin::new(client(&[leader], cluster, &clock));
-        admin.remove_replica(first.id, first.replica_on(leader).unwrap().id, None).await.unwrap();
-        kill(cluster, lost);
-        sleep(SETTLED).await;
-        store_intent(&replica).await;
+        let lost = lose_first_shard(cluster, &clock).await;
+        store_intents(&leader_of(cluster, "z").1, ["z".into()]).await;
 
         for node in cluster.ids().into_iter().filter(|node| *node != lost) {
             for (key, is_readable) in [("z", false), ("y", true)] {
@@ -316,7 +350,7 @@ fn an_undecided_write_delays_only_reads_of_the_past_of_its_own_keys() {
 /// timestamp of the intent.
 async fn lose_majority_with_intent(cluster: &mut Cluster) -> (NodeId, Timestamp) {
     let (survivor, replica) = leader_of(cluster, "z");
-    let timestamp = store_intent(&replica).await;
+    let timestamp = store_intents(&replica, ["z".into()]).await;
     let lost: Vec<NodeId> = cluster.ids().into_iter().filter(|node| *node != survivor).collect();
     cluster.crash(&lost, Crash::Kill { kept: u64::MAX }, None, Duration::from_secs(3_600));
     assert_eq!(cluster.collect_ended().nodes, lost);

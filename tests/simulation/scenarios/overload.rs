@@ -1,19 +1,23 @@
-//! Far more writes to several shards than the nodes can serve, in simulated time.
+//! Slow leaders, and far more writes to several shards than the nodes can serve, in simulated time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::future::join_all;
 use quorate::client::Kv;
 use quorate::client::kv::WriteOptions;
-use quorate::types::request::Operation;
-use quorate::types::{KeyRange, NodeId};
+use quorate::env::rng::Randomness;
+use quorate::types::request::{Mutation, Operation, ReadKind, Write, WriteKind};
+use quorate::types::{KeyRange, NodeId, RequestId};
+use quorate::wire::request::{Call, Get, KeyRequest};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::contention::{leader_of, three_shards};
-use crate::levels::simulated;
-use crate::time_limits::{clients, let_lead};
+use crate::contention::{leader_of, slow_down, three_shards};
+use crate::levels::{simulated, simulated_with};
+use crate::simulation::net::CLIENTS;
+use crate::time_limits::{FAILOVER_MAX, PATIENCE, clients, let_lead};
 
 const CLIENT_COUNT: usize = 400;
 /// Simulated work takes no time, so a narrow link stands for a busy processor.
@@ -63,4 +67,59 @@ fn a_crowd_of_crossing_writes_waits_and_causes_no_further_work() {
         assert!(questions <= 10, "questions about intents grow with the load: {figures}");
         assert!(writers.try_join_next().is_none() && writes >= 80, "writes fail or are slow: {figures}");
     });
+}
+
+#[test]
+fn timeouts_of_reads_make_a_node_leave_a_silent_leader_but_not_a_slow_one() {
+    const WRITERS: u64 = 20;
+    const ROUNDS: u64 = 20;
+    simulated_with(
+        |plan| (plan.nodes, plan.drifts_ppm) = (4, vec![0; 4]),
+        async |cluster| {
+            let clock = three_shards(cluster).await;
+            let (leader, replica) = leader_of(cluster, "a");
+            let shard = replica.reader().descriptor();
+            let distant = cluster.ids().into_iter().find(|node| shard.replica_on(*node).is_none()).unwrap();
+
+            // The client library would send its requests to the leader.
+            let channel = cluster.net.channel(CLIENTS);
+            let write = async |deadline| {
+                let operations = vec![Mutation::put("a".into(), "1".into(), None)];
+                let id = RequestId::new(clock.wall_ms(), Randomness.bytes());
+                let kind = WriteKind::Keys { conditions: Vec::new(), operations };
+                let request = KeyRequest::write(Write { id, kind });
+                channel.node(distant).ask(Call { request, deadline, forwarded: false, cluster: None }).await
+            };
+            write(PATIENCE).await.unwrap();
+
+            let mut reader = JoinSet::new();
+            let reader_channel = Arc::clone(&channel);
+            reader.spawn(async move {
+                loop {
+                    sleep(Duration::from_millis(100)).await;
+                    let request = KeyRequest::get(Get { key: "b".into(), read: ReadKind::Linearizable });
+                    let deadline = Duration::from_millis(40);
+                    let call = Call { request, deadline, forwarded: false, cluster: None };
+                    let _ = reader_channel.node(distant).ask(call).await;
+                }
+            });
+
+            slow_down(cluster, 100);
+            let forwarded_before = cluster.net.forwarded_writes();
+            let writers = (0..WRITERS).map(|_| async {
+                for _ in 0..ROUNDS {
+                    write(PATIENCE).await.unwrap();
+                }
+            });
+            join_all(writers).await;
+            let repeated = cluster.net.forwarded_writes() - forwarded_before - WRITERS * ROUNDS;
+            assert_eq!(leader_of(cluster, "a").0, leader);
+            // The first read can fail before any write has ended. Then new writes ask a follower once.
+            assert!(repeated <= WRITERS, "{repeated} writes were repeated at a slow leader");
+
+            slow_down(cluster, 1);
+            cluster.pause(leader, true);
+            write(FAILOVER_MAX).await.expect("the node has not left the silent leader");
+        },
+    );
 }

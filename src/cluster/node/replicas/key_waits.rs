@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use quorate_api::error::{Error, Result};
+use quorate_base::injected::is_injected;
 use quorate_base::types::request::Write;
 use quorate_base::types::transaction::{Attempt, Part, Protect, Step, StepOutcome};
 use quorate_base::types::{Key, RequestId};
@@ -101,7 +102,8 @@ impl Replica {
         let wait_max = if is_costly { half_left(until) } else { PREPARE_WAIT.min(half_left(until)) };
         let wait_end = Instant::now() + wait_max;
         // Other writes wait for a stuck intent at their coordinator, without a place in its window and without intents elsewhere.
-        let stuck_wait_max = if is_costly { wait_max } else { Duration::ZERO };
+        let stuck_wait_max =
+            if is_costly || is_injected("stuck-write-keeps-place") { wait_max } else { Duration::ZERO };
         self.wait_until(stuck_wait_max, || !self.is_stuck(&claim)).await?;
         let reserved = self.reservations().reserve(&claim);
         let must_wait = |obstacle| obstacle == Obstacle::Younger || may_wait;
