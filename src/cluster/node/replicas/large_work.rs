@@ -23,6 +23,7 @@ use tokio::time::Instant;
 
 use quorate_api::error::{Error, Result};
 use quorate_base::injected::is_injected;
+use quorate_base::telemetry::metrics;
 use quorate_base::types::RequestId;
 use quorate_base::types::request::{Mutation, Write};
 use quorate_base::types::transaction::{Commit, Prepare, Step};
@@ -237,7 +238,7 @@ impl LargeWork {
         let is_held = |job: &Job| job.is_ahead_of(now_ms) || is_expiry_late && job.is_expiring_write;
         let taken = self.queue.take_entry(LARGE_ENTRY_COST, |waiting| !is_held(&waiting.job));
         let end_wait = |WaitingJob { job, arrived }| {
-            let _ = now - arrived; // METRIC
+            metrics::large_write_waited(now - arrived);
             job
         };
         taken.into_iter().map(end_wait).collect()
