@@ -267,7 +267,8 @@ impl Host {
             !is_weak_read && matches!(&request, Request::Keys(read) if read.read_kind().is_some());
         let needs_leader = matches!(
             request,
-            Request::Keys(KeyRequest::Write(_)) | Request::Internal(InternalRequest::ApplyStep(_))
+            Request::Keys(KeyRequest::Write(_))
+                | Request::Internal(InternalRequest::ApplyStep(_) | InternalRequest::ReadPosition(..))
         );
         let is_watch = matches!(request, Request::Keys(KeyRequest::WatchShard(_)));
 

@@ -19,8 +19,11 @@ use quorate_api::wire::request::ShardRoute;
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{GroupId, Key, KeyRange, NodeId, ShardId};
 
-/// A leader keeps its route for this long after it has completed a request. An election takes longer, so this delays no failover.
-const LEADER_KEPT: Duration = Duration::from_millis(250);
+/// Timeouts do not change a route for this long after its leader has completed a request. A busy leader answers in bursts. With
+/// the default deadlines, an attempt at a silent one takes longer.
+const LEADER_KEPT: Duration = Duration::from_millis(750);
+/// The same for `Unavailable`, which a node that has ended causes at once. An election takes longer.
+const REFUSING_LEADER_KEPT: Duration = Duration::from_millis(250);
 
 /// The known routes of a node.
 #[derive(Debug)]
@@ -223,7 +226,9 @@ impl Routes {
 
         let has_failed = self.shards.get(&target.shard).is_some_and(|known| known.failures > 0);
         let is_left = has_failed && self.target_of(target.shard, me) != Some(target);
-        !is_left && !self.is_working(target, now)
+        let kept =
+            if matches!(error, Error::Unavailable { .. }) { REFUSING_LEADER_KEPT } else { LEADER_KEPT };
+        !is_left && self.time_since_completion(target, now).is_none_or(|time| time >= kept)
     }
 
     /// The shards whose routes were dropped since the last call, because none of their replicas answered.
@@ -535,7 +540,8 @@ mod tests {
         let deposed = Error::NotLeader { group: GroupId::Shard(leader.shard), leader: None };
         routes.reached_leader(leader, Duration::ZERO);
         assert!(!routes.is_news(leader, &timeout, ME, LEADER_KEPT / 2));
-        assert!(routes.is_news(leader, &deposed, ME, LEADER_KEPT / 2));
+        assert!(routes.is_news(leader, &deposed, ME, Duration::ZERO));
+        assert!(routes.is_news(leader, &Error::unavailable("n1", "no connection"), ME, LEADER_KEPT / 2));
 
         routes.reached(leader);
         routes.reached_leader(other_shard, LEADER_KEPT);
