@@ -23,12 +23,14 @@ const PATIENCE: Duration = Duration::from_secs(1);
 /// How often the leader of a shard must show its majority while a step waits there.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Applies a step in the shard with its first key. Repeats it until the shard's leader has answered or the time is over.
+/// Applies a step in the shard with its first key. Repeats it until the shard's leader has answered, the shard is silent, or the
+/// time is over.
 pub(super) async fn send_step(host: &Host, request: StepRequest, until: Instant) -> Result<StepOutcome> {
     let context = Context::of_node(&host.cluster.access, until);
+    let key = key_of(&request.step);
     // Like a write with an id, a step can be repeated.
     let repeatable = Repeatable::Write(RequestId::default());
-    let sent = repeat(repeatable, context, pending(), || apply_step(host, &request, context));
+    let sent = repeat(repeatable, context, silence(host, &key), || apply_step(host, &request, context));
     timeout_at(until, sent).await.unwrap_or_else(|_| Err(silent()))
 }
 

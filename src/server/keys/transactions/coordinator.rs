@@ -53,7 +53,7 @@ const SLOW_STEP_TIME: Duration = Duration::from_secs(8);
 /// `SLOW_STEP_TIME` applies only if the caller has this much time left. With less, the caller could not learn that a shard is
 /// silent, so it gets a refusal before its deadline instead.
 const PATIENT_FROM: Duration = Duration::from_millis(1_600);
-/// How long the coordinator tries to finish an attempt whose shards have all answered. Then `recovery.rs` continues. With
+/// How long the coordinator tries to remove the intents of an attempt whose shards have all answered. Then `recovery.rs` continues. With
 /// less, a busy shard would keep the intents of a blocked attempt, and these would block the next one.
 const FINISH_MAX: Duration = Duration::from_secs(2);
 /// The same for an attempt that has failed, perhaps at a silent shard.
@@ -80,7 +80,8 @@ pub(super) async fn coordinate(node: HostCell, pending: Arc<PendingWrite>) {
     // A caller that has given up repeats the write with the same id.
     answer.send_replace(Some(result));
     if let Some(unfinished) = unfinished {
-        unfinished.finish(host, FINISH_MAX).await;
+        // Giving up on a slow shard would free the place for a new write, and leave the intents to more costly steps.
+        unfinished.finish(host, SLOW_STEP_TIME).await;
     }
 }
 
