@@ -43,6 +43,8 @@ use crate::request::context::Context;
 /// Minimum time to wait for another node's answer, even if a newer route points elsewhere: the route may be
 /// outdated, and a healthy node usually answers in this time.
 const ANSWER_WAIT_MIN: Duration = Duration::from_millis(250);
+/// The same for a route without a leader. A busy follower takes longer to refuse a crowd of writes, and their outcome would be unknown.
+const FIRST_ANSWER_WAIT_MIN: Duration = Duration::from_secs(1);
 /// How long a request that cannot be repeated waits for the old leader's answer after another node has become the leader.
 const OLD_LEADER_WAIT: Duration = Duration::from_secs(1);
 /// A replica usually knows the next leader this long after the last message of the previous one.
@@ -288,7 +290,8 @@ impl Host {
                 }
                 Some(_) if is_shortcut => sleep(ANSWER_WAIT_MIN).await,
                 Some(_) | None => {
-                    sleep(ANSWER_WAIT_MIN).await;
+                    let is_new = self.cluster.router.is_new(target.shard);
+                    sleep(if is_new { FIRST_ANSWER_WAIT_MIN } else { ANSWER_WAIT_MIN }).await;
                     self.cluster.router.leader_replaced(target).await;
                 }
             }

@@ -116,6 +116,11 @@ impl Router {
         while !is_replaced() && changed.changed().await.is_ok() {}
     }
 
+    /// See [`Routes::is_new`].
+    pub fn is_new(&self, shard: ShardId) -> bool {
+        self.with_routes(|routes| routes.is_new(shard))
+    }
+
     /// See [`Routes::is_working`].
     pub fn is_working(&self, target: Target) -> bool {
         self.with_routes(|routes| routes.is_working(target, self.began.elapsed()))

@@ -119,6 +119,11 @@ impl Routes {
         leader.is_some_and(|leader| leader != target.node && leader != me)
     }
 
+    /// Whether the leader of a shard is unknown although no request has failed, as after a start or a split.
+    pub fn is_new(&self, shard: ShardId) -> bool {
+        self.shards.get(&shard).is_some_and(|known| known.leader.is_none() && known.failures == 0)
+    }
+
     /// The time since the target has last completed a request as the leader of its shard.
     pub fn time_since_completion(&self, target: Target, now: Duration) -> Option<Duration> {
         let (node, at) = self.shards.get(&target.shard)?.completed?;
