@@ -8,10 +8,12 @@ use std::any::Any;
 use std::fmt;
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, resume_unwind};
+use std::thread;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use rustix::process::nice;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -30,6 +32,8 @@ const SIMULATED_YIELDS: u64 = 3;
 /// Background work pauses for this multiple of the time that it had to wait, up to the maximum below.
 const PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// Such a thread gets a tenth of the share of others. With less, it would hold its locks for too long.
+const LOW_PRIORITY_NICE: i32 = 10;
 
 /// Spawns a task. It belongs to the lifetime of the current task, if that has one.
 pub fn spawn<F>(work: F) -> JoinHandle<F::Output>
@@ -245,6 +249,21 @@ pub async fn background<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'st
         sleep(pause).await;
     }
     done
+}
+
+/// Like [`offload`], for long work that should take only the processor time that requests leave. It gets a new thread, since
+/// a thread cannot raise its priority again.
+pub async fn at_low_priority<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    if rng::is_seeded() {
+        return offload(work).await;
+    }
+
+    let lowered = move || {
+        // On Linux this changes only the thread. After a failure, the work has the usual priority.
+        let _ = nice(LOW_PRIORITY_NICE);
+        work()
+    };
+    offload(move || thread::spawn(lowered).join().unwrap_or_else(|panic| resume_unwind(panic))).await
 }
 
 fn pause_after(waited: Duration) -> Duration {

@@ -132,8 +132,10 @@ pub enum Backlog {
     Nothing,
     /// Work with a lower priority than requests.
     Some,
-    /// So much work that writes will soon be blocked by it.
+    /// So much work that large writes wait for it.
     Much,
+    /// So much work that small writes will soon be blocked by it.
+    Urgent,
 }
 
 /// The keys of the engine from a start up to an end, which is not included.

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use quorate_base::env::tasks::{TaskResult, background, offload};
+use quorate_base::env::tasks::{TaskResult, at_low_priority, background, offload};
 use quorate_base::telemetry::metrics;
 use quorate_storage::engine::{Backlog, Engine, EngineError};
 use quorate_storage::machine::{Applied, MachineError};
@@ -183,16 +183,30 @@ pub async fn work_off(engine: Arc<dyn Engine>, stop: CancellationToken) -> TaskR
     let mut backlog = Backlog::Nothing;
     while !stop.is_cancelled() {
         let working = Arc::clone(&engine);
-        let work = move || working.work_off();
         backlog = match backlog {
-            Backlog::Much => offload(work).await?,
-            Backlog::Nothing | Backlog::Some => background(work).await?,
+            Backlog::Nothing | Backlog::Some => background(move || working.work_off()).await?,
+            Backlog::Much => {
+                let stop = stop.clone();
+                at_low_priority(move || work_off_while_much(&*working, &stop)).await?
+            }
+            // Writes will soon need the locks of this work, so it must not wait for a processor.
+            Backlog::Urgent => offload(move || working.work_off()).await?,
         };
         if backlog == Backlog::Nothing {
             stop.run_until_cancelled(sleep(BACKLOG_INTERVAL)).await;
         }
     }
     Ok(())
+}
+
+/// Blocks.
+fn work_off_while_much(engine: &dyn Engine, stop: &CancellationToken) -> Result<Backlog, EngineError> {
+    loop {
+        let backlog = engine.work_off()?;
+        if backlog != Backlog::Much || stop.is_cancelled() {
+            return Ok(backlog);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -546,8 +546,15 @@ impl Engine for BufferedEngine {
         if self.insertion().is_none() && !self.is_insertion_due() {
             return Ok(Backlog::Nothing);
         }
-        let is_half_full = self.layers().bytes() >= self.options.bytes / 2;
-        Ok(if is_half_full { Backlog::Much } else { Backlog::Some })
+
+        let free_bytes = self.options.bytes.saturating_sub(self.layers().bytes());
+        Ok(if free_bytes <= self.layer_bytes() {
+            Backlog::Urgent
+        } else if free_bytes <= self.options.bytes / 2 {
+            Backlog::Much
+        } else {
+            Backlog::Some
+        })
     }
 
     /// The engine below also reserves space for the insertion of the buffer. Insertion can need less than that,
