@@ -98,6 +98,7 @@ fn small_puts_pass_a_crowd_of_large_writes_and_none_of_these_fails() {
     with_large_entries(async |cluster| {
         let clock = three_shards(cluster).await;
         let kv = Kv::new(client(&NODES, cluster, &clock));
+        write(&kv, vec![put("m", "small")]).await;
 
         // Each waits for twice as long as its first attempt may take.
         let mut writers = JoinSet::new();
@@ -131,7 +132,7 @@ fn repetitions_of_a_large_write_share_its_entry() {
 
         // Two of them are in flight, and the others wait.
         let writes = [1, 2, 3, 4].map(|number| {
-            let operations = vec![Mutation::put("m".into(), vec![number; 200_000].into(), None)];
+            let operations = vec![Mutation::put("m".into(), vec![number; 300_000].into(), None)];
             let kind = WriteKind::Keys { conditions: Vec::new(), operations };
             Write { id: RequestId::new(clock.wall_ms() - 1_000, [number; 10]), kind }
         });

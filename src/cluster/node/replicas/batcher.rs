@@ -62,6 +62,10 @@ impl<W: WriteItem, S: StepItem> Batcher<W, S> {
         }
     }
 
+    pub(super) fn last_sent(&self) -> Duration {
+        self.last_sent
+    }
+
     /// Whether the queued writes are less than a full entry.
     pub(super) fn accepts_writes(&self) -> bool {
         self.writes.len() < ENTRY_WRITES_MAX && self.write_cost < ENTRY_COST_MAX

@@ -7,10 +7,12 @@
 use std::time::Duration;
 
 /// The cost after which an entry of large work is full. It is applied in a few milliseconds.
-pub(super) const LARGE_ENTRY_COST: usize = 128 * 1024;
+const ENTRY_COST: usize = 128 * 1024;
+/// The same in a shard without small writes, where fewer entries make a job faster.
+const ENTRY_COST_ALONE: usize = 4 * ENTRY_COST;
 /// So many entries may always be in flight, whatever they cost.
 const ENTRIES_MIN: usize = 2;
-const COST_MIN: usize = LARGE_ENTRY_COST;
+const COST_MIN: usize = ENTRY_COST;
 const COST_MAX: usize = 16 * 1024 * 1024;
 /// An entry may take this much longer than the quickest one, and a quarter of that one's time.
 const QUEUE_TIME: Duration = Duration::from_millis(10);
@@ -20,6 +22,7 @@ const QUICKEST_VALID_FOR: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(super) struct LargeWindow {
+    entry_cost: usize,
     cost_max: usize,
     cost: usize,
     entries: usize,
@@ -29,7 +32,23 @@ pub(super) struct LargeWindow {
 
 impl LargeWindow {
     pub(super) fn new(now: Duration) -> LargeWindow {
-        LargeWindow { cost_max: COST_MIN, cost: 0, entries: 0, quickest: Duration::MAX, measured_since: now }
+        LargeWindow {
+            entry_cost: ENTRY_COST,
+            cost_max: COST_MIN,
+            cost: 0,
+            entries: 0,
+            quickest: Duration::MAX,
+            measured_since: now,
+        }
+    }
+
+    /// The cost after which the next entry is full. `is_alone`: the shard has had no small writes for a while.
+    pub(super) fn next_entry_cost(&mut self, is_alone: bool, now: Duration) -> usize {
+        let entry_cost = if is_alone { ENTRY_COST_ALONE } else { ENTRY_COST };
+        if std::mem::replace(&mut self.entry_cost, entry_cost) != entry_cost {
+            self.measure_again(now);
+        }
+        entry_cost
     }
 
     pub(super) fn has_room(&self) -> bool {
@@ -49,7 +68,7 @@ impl LargeWindow {
 
     pub(super) fn record_applied(&mut self, cost: usize, sent: Duration, now: Duration) {
         if now > self.measured_since + QUICKEST_VALID_FOR {
-            *self = LargeWindow { cost: self.cost, entries: self.entries, ..LargeWindow::new(now) };
+            self.measure_again(now);
         }
 
         let took = now.saturating_sub(sent);
@@ -58,11 +77,17 @@ impl LargeWindow {
             self.cost_max = self.cost_max.saturating_sub(cost / 2).max(COST_MIN);
         } else if 2 * self.cost >= self.cost_max {
             // An unused limit must not grow, or a sudden job would enter all at once.
-            self.cost_max = (self.cost_max + cost.min(LARGE_ENTRY_COST)).min(COST_MAX);
+            self.cost_max = (self.cost_max + cost.min(self.entry_cost)).min(COST_MAX);
         }
 
         self.entries -= 1;
         self.cost -= cost;
+    }
+
+    fn measure_again(&mut self, now: Duration) {
+        self.cost_max = COST_MIN;
+        self.quickest = Duration::MAX;
+        self.measured_since = now;
     }
 }
 
@@ -89,12 +114,12 @@ mod tests {
 
         while now < Duration::from_secs(600) {
             while window.has_room() {
-                window.record_sent(LARGE_ENTRY_COST);
+                window.record_sent(ENTRY_COST);
                 in_flight.push_back(now);
             }
             let sent = in_flight.pop_front().unwrap();
             now = now.max(sent + round_trip) + apply;
-            window.record_applied(LARGE_ENTRY_COST, sent, now);
+            window.record_applied(ENTRY_COST, sent, now);
             queued += now - sent - round_trip - apply;
             entries += 1;
         }

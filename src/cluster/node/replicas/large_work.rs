@@ -31,13 +31,15 @@ use quorate_storage::shard::ShardReader;
 use quorate_storage::shard::command::Answer;
 
 use crate::node::replicas::large_queue::{LargeItem, LargeQueue};
-use crate::node::replicas::large_window::{LARGE_ENTRY_COST, LargeWindow};
+use crate::node::replicas::large_window::LargeWindow;
 use crate::raft::Group;
 
 /// How often waiting work looks at what holds it back, and at its callers.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// While the engine is behind, an entry is still sent this long after the last one: small writes alone can keep it behind.
 const SHARE_INTERVAL: Duration = Duration::from_millis(250);
+/// After this time without small writes, large work gets longer entries.
+const ALONE_AFTER: Duration = Duration::from_secs(2);
 
 /// What is proposed.
 #[derive(Clone, PartialEq, Eq)]
@@ -217,8 +219,9 @@ impl LargeWork {
         !self.queue.is_empty() && self.window.has_room()
     }
 
-    /// The jobs of the next entry, if one may be sent now. They are either writes or steps.
-    pub(super) fn take_entry(&mut self, now_ms: u64) -> Vec<Job> {
+    /// The jobs of the next entry, if one may be sent now. They are either writes or steps. `last_small` is when the last
+    /// entry with small ones was sent.
+    pub(super) fn take_entry(&mut self, now_ms: u64, last_small: Instant) -> Vec<Job> {
         if self.queue.is_empty() {
             return Vec::new();
         }
@@ -229,6 +232,7 @@ impl LargeWork {
             self.next_check = now + CHECK_INTERVAL;
         }
 
+        let entry_cost = self.window.next_entry_cost(now >= last_small + ALONE_AFTER, now - self.started);
         let waits_for_engine = || self.reader.is_engine_behind() && now < self.last_sent + SHARE_INTERVAL;
         if !self.window.has_room() || waits_for_engine() || self.group.unanswered_for().is_some() {
             return Vec::new();
@@ -236,7 +240,7 @@ impl LargeWork {
 
         let is_expiry_late = self.is_expiry_late.load(Ordering::Relaxed);
         let is_held = |job: &Job| job.is_ahead_of(now_ms) || is_expiry_late && job.is_expiring_write;
-        let taken = self.queue.take_entry(LARGE_ENTRY_COST, |waiting| !is_held(&waiting.job));
+        let taken = self.queue.take_entry(entry_cost, |waiting| !is_held(&waiting.job));
         let end_wait = |WaitingJob { job, arrived }| {
             metrics::large_write_waited(now - arrived);
             job

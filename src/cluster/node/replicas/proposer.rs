@@ -443,7 +443,7 @@ impl Proposer {
     /// Proposes the entries of large work that may be sent now.
     async fn propose_large_work(&mut self) {
         while self.large.deadline().is_some() {
-            let jobs = self.large.take_entry(self.now_ms());
+            let jobs = self.large.take_entry(self.now_ms(), self.started + self.batcher.last_sent());
             if jobs.is_empty() {
                 return;
             }
