@@ -394,7 +394,11 @@ async fn delete_removes_a_key_or_a_range_and_prints_the_number_of_keys() {
     let undo = format!(
         "{PINNED} revert --prefix p/ --undo-delete 111411200000002507,111411200000002509,111411200000002511"
     );
-    assert_eq!(result.json(), json!({ "deleted": 2_500, "before": "111411200000002506", "undo": undo }));
+    let printed = result.json();
+    let (_, steps) = printed["undo"].as_str().unwrap().split_once(" --steps ").unwrap();
+    std::fs::remove_file(steps).unwrap();
+    let undo = format!("{undo} --steps {steps}");
+    assert_eq!(printed, json!({ "deleted": 2_500, "before": "111411200000002506", "undo": undo }));
     assert!(cluster.state().data.is_empty());
 }
 

@@ -1,7 +1,7 @@
-//! The steps of a range deletion that are too many for a command. A temporary file passes them to its undo.
+//! The steps of a range deletion. A temporary file passes them to its undo.
 //!
 //! The file has a line for each step: its version, and the key before which it has ended, in base64. Shards have their own timestamps,
-//! so with many steps, a version alone would often be that of another client's deletion in another shard.
+//! so a version alone could be that of another client's deletion in another shard.
 
 use std::fs;
 use std::io::{self, Write as _};

@@ -42,7 +42,7 @@ const LISTED_MAX: usize = 16;
 Deleting a key that does not exist succeeds. An empty --prefix, or an empty --start without --end,
 is refused: use --all to delete every key. After the deletion of a range, standard error has the
 last moment before it, and the command that gets the keys back. With -o json, these are the fields
-before and undo. After a long deletion, that command names a file in TMPDIR or /var/tmp.
+before and undo. After several steps, that command names a file in TMPDIR or /var/tmp.
 
 Example:
   quorate delete greeting
@@ -145,24 +145,25 @@ struct Undo {
 }
 
 impl Undo {
-    /// Saves the steps if they are many. `None` if no key is known to be deleted.
+    /// Saves the steps if there are several. `None` if no key is known to be deleted.
     fn prepare(steps: Vec<DeletionStep>, has_unknown_step: bool, context: &Context) -> Option<Undo> {
         // Each shard has its own timestamps, so a later step can have a lower one.
         let versions = steps.iter().filter_map(|step| step.version);
         let versions: BTreeSet<Timestamp> = versions.filter(|version| *version != Timestamp::ZERO).collect();
         let is_short = versions.len() <= LISTED_MAX;
         let versions = Versions::of_steps(versions, !has_unknown_step)?;
-        if is_short {
+        if steps.len() == 1 && !has_unknown_step {
             return Some(Undo { versions, steps_file: None });
         }
 
         let directory = temporary_directory();
         match DeletionSteps::new(steps, has_unknown_step).save(&directory) {
+            Ok(file) if is_short => Some(Undo { versions, steps_file: Some(file) }),
             Ok(file) => Some(Undo { versions: versions.span(), steps_file: Some(file) }),
             Err(error) => {
                 let directory = directory.display();
                 context.note(&format!(
-                    "warning: cannot save the steps for a short undo in {directory}: {error}"
+                    "warning: cannot save the steps for an exact undo in {directory}: {error}"
                 ));
                 Some(Undo { versions, steps_file: None })
             }
