@@ -20,7 +20,7 @@ use crate::raft::config::{Entry, LogId, RaftVote, TypeConfig};
 use crate::raft::convert;
 use crate::raft::lists::Sleep;
 
-/// Limit of bytes for one read of the log: one message to a follower or one batch to apply.
+/// Limit of bytes for one read of the log: one message to a follower, or the next entries to apply.
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
 /// Cloned for each of openraft's tasks that read the log.

@@ -46,6 +46,8 @@ pub type Fail = Arc<dyn Fn(String) + Send + Sync>;
 
 /// Limit of entries in one call of the state machine. The read of the log limits their bytes.
 const APPLY_ENTRIES_MAX: usize = 512;
+/// Limit of the bytes of a batch with several entries. All are answered at its end, so a small one must not share it with a large one.
+const BATCH_BYTES_MAX: usize = 32 * 1024;
 /// Batches up to this size are applied together with those of other groups. The way to another thread and back costs more
 /// than they do.
 const SHORT_BYTES_MAX: usize = 4 * 1024;
@@ -305,14 +307,14 @@ impl Applier {
     async fn apply_up_to(&self, last: u64, mut responders: Responders) -> io::Result<()> {
         while !responders.is_empty() {
             let first = last + 1 - responders.len() as u64;
-            let entries = read_some(&self.log, first..last + 1).await?;
+            let mut entries = read_some(&self.log, first..last + 1).await?;
             if entries.first().is_none_or(|entry| entry.position.index != first) {
                 return Err(io::Error::other(format!("entry {first} is committed, but not in the log")));
             }
-            let later = responders.split_off(entries.len());
-            let bytes = entries.iter().map(|entry| entry.payload.bytes().len()).sum();
-            self.apply_batch(ApplyBatch { entries, responders, bytes }).await?;
-            responders = later;
+
+            while !entries.is_empty() {
+                self.apply_batch(ApplyBatch::take_first(&mut entries, &mut responders)).await?;
+            }
         }
         Ok(())
     }
@@ -390,6 +392,24 @@ struct ApplyBatch {
 }
 
 impl ApplyBatch {
+    /// Takes the first entries that fit into a batch, but at least one, with their responders.
+    fn take_first(entries: &mut Vec<LogEntry>, responders: &mut Responders) -> ApplyBatch {
+        let mut count = 0;
+        let mut bytes = 0;
+        for more in entries.iter().map(|entry| entry.payload.bytes().len()) {
+            if count > 0 && bytes + more > BATCH_BYTES_MAX {
+                break;
+            }
+            count += 1;
+            bytes += more;
+        }
+        ApplyBatch {
+            entries: entries.drain(..count).collect(),
+            responders: responders.drain(..count).collect(),
+            bytes,
+        }
+    }
+
     /// Sends the results of the first entries and removes them.
     fn answer(&mut self, answers: Vec<Bytes>) {
         self.entries.drain(..answers.len());
