@@ -31,7 +31,7 @@ use quorate_storage::shard::ShardReader;
 use quorate_storage::shard::command::Answer;
 
 use crate::node::replicas::large_queue::{LargeItem, LargeQueue};
-use crate::node::replicas::large_window::LargeWindow;
+use crate::node::replicas::large_window::{LargeWindow, SentEntry};
 use crate::raft::Group;
 
 /// How often waiting work looks at what holds it back, and at its callers.
@@ -150,7 +150,7 @@ impl LargeItem for WaitingJob {
 /// The jobs of an entry in flight.
 struct ProposedEntry {
     jobs: Vec<Job>,
-    sent: Instant,
+    entry: SentEntry,
 }
 
 /// The number of an entry, and an answer for each of its jobs.
@@ -182,7 +182,7 @@ impl LargeWork {
             reader,
             is_expiry_late,
             queue: LargeQueue::new(),
-            window: LargeWindow::new(Duration::ZERO),
+            window: LargeWindow::new(),
             started: now,
             proposed: BTreeMap::new(),
             answers: FuturesUnordered::new(),
@@ -232,7 +232,7 @@ impl LargeWork {
             self.next_check = now + CHECK_INTERVAL;
         }
 
-        let entry_cost = self.window.next_entry_cost(now >= last_small + ALONE_AFTER, now - self.started);
+        let entry_cost = self.window.next_entry_cost(now >= last_small + ALONE_AFTER);
         let waits_for_engine = || self.reader.is_engine_behind() && now < self.last_sent + SHARE_INTERVAL;
         if !self.window.has_room() || waits_for_engine() || self.group.unanswered_for().is_some() {
             return Vec::new();
@@ -255,12 +255,12 @@ impl LargeWork {
         sent: Instant,
         answers: BoxFuture<'static, Vec<Result<Answer>>>,
     ) {
-        self.window.record_sent(cost_of(&jobs));
+        let entry = self.window.record_sent(jobs.iter().map(|job| job.cost).sum(), sent - self.started);
         self.last_sent = sent;
         self.last_number += 1;
 
         let number = self.last_number;
-        self.proposed.insert(number, ProposedEntry { jobs, sent });
+        self.proposed.insert(number, ProposedEntry { jobs, entry });
         self.answers.push(answers.map(move |answers| EntryAnswers { number, answers }).boxed());
     }
 
@@ -271,11 +271,11 @@ impl LargeWork {
 
     /// Answers the callers of an entry.
     pub(super) fn finish(&mut self, EntryAnswers { number, answers }: EntryAnswers) {
-        let ProposedEntry { jobs, sent } = self.proposed.remove(&number).expect("an entry is done once");
+        let ProposedEntry { jobs, entry } = self.proposed.remove(&number).expect("an entry is done once");
         if answers.iter().all(Result::is_ok) {
-            self.window.record_applied(cost_of(&jobs), sent - self.started, self.started.elapsed());
+            self.window.record_applied(entry, self.started.elapsed());
         } else {
-            self.window.record_failed(cost_of(&jobs));
+            self.window.record_failed(entry);
         }
 
         for (job, answer) in jobs.into_iter().zip(&answers) {
@@ -289,10 +289,6 @@ impl LargeWork {
             waiting.job.answer(&Err(refusal.clone()));
         }
     }
-}
-
-fn cost_of(jobs: &[Job]) -> usize {
-    jobs.iter().map(|job| job.cost).sum()
 }
 
 /// The error for a large write that finds too many others before it.
