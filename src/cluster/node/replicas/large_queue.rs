@@ -1,7 +1,8 @@
 //! The order in which large writes and steps get their log entries. Pure.
 //!
 //! - **Equally large items keep their order of arrival.** An item that costs a tenth of the others waits for a tenth of them, so
-//!   a value of 10 kB does not wait for a whole import. Nothing starves: its rank is reached as others are taken.
+//!   a value of 10 kB does not wait for a whole import. Later items can pass an item only until the total cost that
+//!   was taken reaches its rank, so its wait is limited.
 //! - **A retry gets the rank of its id's first arrival.** The time in the id does not count, since the client chooses it.
 //! - **Urgent items go first, but take turns with the others.**
 
