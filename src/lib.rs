@@ -15,7 +15,7 @@
 //! # Requests
 //!
 //! `docs/internals.md` follows a put and a get through the code, and explains timestamps, floors and holds. The main stations are
-//! [`client::Sender`], [`server::handler`], [`node::replicas::proposer`], [`raft`], [`wal`], [`shard::apply`] and [`engine`].
+//! [`client::Sender`], [`server::handler`], `cluster/node/replicas/proposer.rs`, [`raft`], [`wal`], [`shard::apply`] and [`engine`].
 //!
 //! Clients of etcd are served by [`etcd`] and `server/etcd`, a layer over conditional writes in one shard.
 //!
@@ -26,7 +26,7 @@
 //! | `cluster/placement/plan` | decides to split for size, load, or the boundary of a rule or keyspace |
 //! | [`node::agent::stepper`] | starts the split on the leader of the shard; [`server::host`] does so for an administrator |
 //! | [`node::changes::split`] | gets ids for the new shard and its replicas from placement |
-//! | [`node::replicas::proposer`] | proposes one log entry with the expected epoch |
+//! | `cluster/node/replicas/proposer.rs` | proposes one log entry with the expected epoch |
 //! | [`shard::split`] | on every replica, rejects an outdated epoch or computes both parts |
 //! | [`engine`] | stores both shards in one atomic batch; moves no keys |
 //! | [`node::replicas::manager`], [`node::replicas::opener`] | start the new replica and an election |
