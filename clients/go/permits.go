@@ -7,6 +7,7 @@ package quorate
 import (
 	"container/list"
 	"sync"
+	"time"
 )
 
 const (
@@ -22,6 +23,9 @@ const (
 
 	// With more large attempts in progress, further ones leave the stream and the connection of small requests.
 	sharingAttemptsMax = 2
+
+	// A large write may take this many times as long as the last one. A node refuses it after two thirds of that.
+	patienceFactor = 3
 )
 
 // permits grants attempts up to a total weight. Full: they wait in the order in which their requests began.
@@ -32,6 +36,7 @@ type permits struct {
 	used       int
 	attempts   int
 	lastNumber uint64
+	lastTook   time.Duration // of a successful attempt; zero once no attempt is in progress or waits
 	waiting    list.List // of *permit, by number
 }
 
@@ -100,6 +105,9 @@ func (p *permit) release() {
 		all.used -= p.weight
 		all.attempts--
 	}
+	if all.attempts == 0 && all.waiting.Len() == 0 {
+		all.lastTook = 0
+	}
 
 	for all.waiting.Len() > 0 {
 		first := all.waiting.Front().Value.(*permit)
@@ -109,6 +117,21 @@ func (p *permit) release() {
 		all.remove(first)
 		close(first.granted)
 	}
+}
+
+// recordSuccess takes the time of an attempt that still has its permit.
+func (p *permits) recordSuccess(took time.Duration) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.lastTook = took
+}
+
+// patience is the least time for an attempt. Behind others that are slow but succeed, a shorter one would only be
+// sent again.
+func (p *permits) patience() time.Duration {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return patienceFactor * p.lastTook
 }
 
 // maybeGrant needs the mutex.

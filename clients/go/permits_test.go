@@ -32,10 +32,11 @@ func (n *slowNode) call(ctx context.Context, address string, m *method, request 
 	if len(request) > 1000 {
 		n.mu.Lock()
 		n.uses = append(n.uses, m.use)
+		delay := n.delay
 		n.mu.Unlock()
 
 		select {
-		case <-time.After(n.delay):
+		case <-time.After(delay):
 		case <-ctx.Done():
 			return nil, noAnswer(address, ctx.Err())
 		}
@@ -98,5 +99,26 @@ func TestLargeWriteIsNotRepeatedAtAnOverloadedNodeInItsLastSecond(t *testing.T) 
 		slowDown(db, s, 1800*time.Millisecond)
 		equal(t, is(t, errorOf(db.Write(t.Context(), puts(1, 60_000))), ErrUnavailable).Reason, "OVERLOADED")
 		equal(t, s.addresses, "aaaaa")
+	})
+}
+
+func TestLargeWriteBehindSlowOnesHasALongAttempt(t *testing.T) {
+	scripted(t, slices.Repeat([]any{done}, 200), func(t *testing.T, db *Client, s *script) {
+		node := slowDown(db, s, 1500*time.Millisecond)
+		var writers sync.WaitGroup
+		for range 100 {
+			writers.Go(func() { must(db.Write(t.Context(), puts(1, 60_000))) })
+		}
+		synctest.Wait()
+		node.mu.Lock()
+		node.delay = 4 * time.Second
+		node.mu.Unlock()
+		writers.Wait()
+		equal(t, len(node.uses), 100)
+
+		// Without others, the first attempt has 2 s again.
+		node.delay = 3 * time.Second
+		must(db.Write(t.Context(), puts(1, 60_000)))
+		equal(t, len(node.uses) > 101, true)
 	})
 }

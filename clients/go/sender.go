@@ -119,14 +119,20 @@ func send[R any](ctx context.Context, s *sender, r request, isComplete func(*R) 
 			sent.method = r.method.apart(useLarge)
 		}
 		for {
+			began := time.Now()
 			responses, f = sendOnce(ctx, s, address, sent, isComplete)
+			if f == nil && s.isLarge(permit) {
+				s.large.recordSuccess(time.Since(began))
+			}
 			if f == nil || r.write == nil || !r.write.record(f, &s.clock) {
 				return f
 			}
 		}
 	}
 	began := time.Now()
-	f := s.repeat(ctx, permit, limit, try, func() (bool, *failure) { return s.tryLeader(ctx, &r, try) })
+	f := s.repeat(ctx, permit, limit, try, func(least time.Duration) (bool, *failure) {
+		return s.tryLeader(ctx, &r, max(attemptFirst, least), try)
+	})
 	if f == nil && permit != nil && len(r.body) <= smallBytesMax {
 		s.direct.recordTime(time.Since(began))
 	}
@@ -204,12 +210,13 @@ func decodeAll[R any](address string, messages [][]byte, isComplete func(*R) boo
 // attempt tries a request at one node.
 type attempt func(ctx context.Context, address string) *failure
 
-// shortcut makes a first attempt at the leader, or returns false.
-type shortcut func() (isSent bool, f *failure)
+// shortcut makes a first attempt at the leader that has at least the given time, or returns false.
+type shortcut func(least time.Duration) (isSent bool, f *failure)
 
 // retries is what one request knows of its earlier attempts.
 type retries struct {
 	limit         time.Duration // of the first attempt
+	least         time.Duration // of the next attempt, from the times of other large requests
 	overloadedMin time.Duration // replaces a shorter attemptMin after a refusal for overload
 	tried         []string      // since the last pause
 	timeouts      int
@@ -223,7 +230,7 @@ func (r *retries) nextLimit(isSilenceExplained bool) time.Duration {
 	if isSilenceExplained {
 		doublings--
 	}
-	return r.limit << min(doublings, doublingsMax)
+	return max(r.limit<<min(doublings, doublingsMax), r.least)
 }
 
 // repeat makes attempts until one succeeds, and otherwise returns the failure to report. The context has a
@@ -242,10 +249,14 @@ func (s *sender) repeat(ctx context.Context, permit *permit, limit time.Duration
 			break
 		}
 
+		if s.isLarge(permit) {
+			r.least = s.large.patience()
+		}
+
 		// Only with the permit, since a route can expire during the wait for it.
 		if attempts == 1 && tryFirst != nil {
 			began := time.Now()
-			if isSent, f := tryFirst(); isSent {
+			if isSent, f := tryFirst(r.least); isSent {
 				permit.release()
 				if f == nil || f.isFinalAtLeader() {
 					return f
@@ -289,12 +300,12 @@ func (s *sender) repeat(ctx context.Context, permit *permit, limit time.Duration
 }
 
 // tryLeader is the shortcut of a request.
-func (s *sender) tryLeader(ctx context.Context, r *request, try attempt) (bool, *failure) {
+func (s *sender) tryLeader(ctx context.Context, r *request, limit time.Duration, try attempt) (bool, *failure) {
 	if r.link = s.direct.linkFor(ctx, r.target); r.link == nil {
 		return false, nil
 	}
 	defer func() { r.link = nil }()
-	attemptCtx, cancel := context.WithTimeout(ctx, attemptFirst)
+	attemptCtx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 
 	f := try(attemptCtx, r.link.address)
@@ -339,7 +350,7 @@ func (s *sender) tryNext(ctx context.Context, r *retries, try attempt) (string, 
 
 	began := time.Now()
 	limit := r.nextLimit(r.hasMetSilence && s.searcher.hasFoundReady(address))
-	f = s.tryWithin(ctx, limit, address, try, r.limit > attemptFirst)
+	f = s.tryWithin(ctx, limit, address, try, max(r.limit, r.least) > attemptFirst)
 	if f == nil || f.isFromNode {
 		s.searcher.noteAnswer()
 	}

@@ -26,6 +26,8 @@ const LARGE_COST_MAX: usize = 4 * 1024 * 1024;
 /// The time that a request keeps for its attempt, or half of its time if that is less. A later attempt would probably end with
 /// an unknown outcome.
 const RESERVE: Duration = Duration::from_secs(2);
+/// A large write may take this many times as long as the last one. A node refuses it after two thirds of that.
+const PATIENCE_FACTOR: u32 = 3;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// The permits of a client. Full: a request waits, and fails as `Overloaded` shortly before its deadline.
@@ -51,6 +53,7 @@ struct Place {
 
 struct Lane {
     capacity: usize,
+    is_patient: bool,
     state: Mutex<LaneState>,
 }
 
@@ -59,6 +62,8 @@ struct LaneState {
     used: usize,
     used_by_callers: usize,
     last_number: u64,
+    /// The time of the last successful attempt. Zero once no attempt is in progress or waits.
+    last_took: Duration,
     waiting: BTreeMap<Place, Waiter>,
 }
 
@@ -69,8 +74,8 @@ struct Waiter {
 
 impl Default for Permits {
     fn default() -> Permits {
-        let lane = |capacity| Lane { capacity, state: Mutex::default() };
-        Permits { small: lane(SMALL_ATTEMPTS_MAX), large: lane(LARGE_COST_MAX) }
+        let lane = |capacity, is_patient| Lane { capacity, is_patient, state: Mutex::default() };
+        Permits { small: lane(SMALL_ATTEMPTS_MAX, false), large: lane(LARGE_COST_MAX, true) }
     }
 }
 
@@ -114,6 +119,24 @@ impl Permits {
     }
 }
 
+impl Permit<'_> {
+    /// The least time for the attempt. Behind large writes that are slow but succeed, a shorter one would only be sent again.
+    pub(super) fn patience(&self) -> Duration {
+        if self.lane.is_patient {
+            self.lane.state.locked().last_took * PATIENCE_FACTOR
+        } else {
+            Duration::ZERO
+        }
+    }
+
+    /// Ends an attempt that has succeeded.
+    pub(super) fn succeed(self, began: Instant) {
+        if self.lane.is_patient {
+            self.lane.state.locked().last_took = began.elapsed();
+        }
+    }
+}
+
 impl Drop for Permit<'_> {
     fn drop(&mut self) {
         let mut state = self.lane.state.locked();
@@ -125,6 +148,9 @@ impl Drop for Permit<'_> {
             state.used_by_callers -= self.weight;
         }
         state.grant(self.lane.capacity);
+        if state.used == 0 {
+            state.last_took = Duration::ZERO;
+        }
     }
 }
 
@@ -189,6 +215,22 @@ mod tests {
             let late = permits.wait(&large, began, began + 10 * SECOND).await;
             assert!(matches!(late, Err(Error::Overloaded { .. })));
             assert_eq!(began.elapsed(), 8 * SECOND);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_large_write_behind_slow_ones_has_a_long_attempt() {
+        for (request, expected) in [(write(1, 60_000), 3 * SECOND), (write(1, 100), Duration::ZERO)] {
+            let permits = Permits::default();
+            let take = || permits.try_take(&request).unwrap();
+            let other = take();
+            let began = Instant::now();
+            tokio::time::sleep(SECOND).await;
+            take().succeed(began);
+            assert_eq!(take().patience(), expected);
+
+            drop(other);
+            assert_eq!(take().patience(), Duration::ZERO);
         }
     }
 

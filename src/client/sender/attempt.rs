@@ -13,7 +13,7 @@ use quorate_base::types::ClusterId;
 
 use super::Sender;
 use crate::patience::Patience;
-use crate::permits::Permits;
+use crate::permits::{Permit, Permits};
 
 /// Additional time after the deadline of the node, so that its own error can still arrive.
 const ATTEMPT_GRACE: Duration = Duration::from_millis(100);
@@ -48,14 +48,14 @@ impl Sender {
         cluster: Option<ClusterId>,
         times: AttemptTimes,
     ) -> Result<AttemptOutcome> {
-        let Some(_permit) = self.permits_of(request).try_take(request) else {
+        let Some(permit) = self.permits_of(request).try_take(request) else {
             // Wait in a task: a caller that stops polling this future must not delay those behind it.
             let queued = self.enqueue(address, request.clone(), cluster, times);
             return queued
                 .await
                 .map_err(|_| Error::Internal("the task of the request has ended".to_owned()))?;
         };
-        Ok(self.timed_attempt(address, request, cluster, times).await)
+        Ok(self.timed_attempt(permit, address, request, cluster, times).await)
     }
 
     /// Starts a task that waits for a permit and makes the attempt. It ends when the receiver is dropped.
@@ -86,7 +86,7 @@ impl Sender {
         cluster: Option<ClusterId>,
         times: AttemptTimes,
     ) -> Result<AttemptOutcome> {
-        let _permit = match self.permits_of(request).wait(request, times.began, times.end).await {
+        let permit = match self.permits_of(request).wait(request, times.began, times.end).await {
             Ok(permit) => permit,
             // Such a request outlasts the overload of its own client like that of a node.
             Err(error) if self.outlasts_overload => {
@@ -100,7 +100,7 @@ impl Sender {
         let has_failed = self.with_routes(|routes| routes.is_avoided(&address, now_ms));
         let address = if has_failed { self.first_address(request) } else { address };
 
-        Ok(self.timed_attempt(address, request, cluster, times).await)
+        Ok(self.timed_attempt(permit, address, request, cluster, times).await)
     }
 
     fn permits_of(&self, request: &Request) -> &Permits {
@@ -115,6 +115,7 @@ impl Sender {
 
     async fn timed_attempt(
         &self,
+        permit: Permit<'_>,
         address: String,
         request: &Request,
         cluster: Option<ClusterId>,
@@ -122,8 +123,13 @@ impl Sender {
     ) -> AttemptOutcome {
         let began = Instant::now();
         let left = times.end.saturating_duration_since(began);
-        let answer = self.call(&address, request, cluster, times.limit, left).await;
-        let took = if answer.is_ok() { Duration::ZERO } else { began.elapsed() };
+        let answer = self.call(&address, request, cluster, times.limit.max(permit.patience()), left).await;
+        let took = if answer.is_ok() {
+            permit.succeed(began);
+            Duration::ZERO
+        } else {
+            began.elapsed()
+        };
         AttemptOutcome { address, cluster, answer, took }
     }
 

@@ -325,13 +325,16 @@ class Sender:
                 return unreachable
             is_crowded = progress.lane is Lane.LARGE and turn.others >= SHARING_ATTEMPTS_MAX
             is_apart = is_crowded or progress.size > SMALL_BYTES_MAX
-            began = self.environment.now()
+            began, limit = self.environment.now(), max(limit, turns.patience)
             outcome = yield from attempt(progress.address, limit, is_apart)
             is_refused = isinstance(outcome, Failure) and outcome.reason == "UNAUTHENTICATED"
             if is_refused and self._maybe_reread_token():
                 outcome = yield from attempt(progress.address, limit, is_apart)
-            if retries.has_timed_out(self.environment.now() - began, limit):
+            took = self.environment.now() - began
+            if retries.has_timed_out(took, limit):
                 self._count_timeout(progress)
+            if progress.lane is Lane.LARGE and not isinstance(outcome, Failure):
+                turns.record_success(took)
             return outcome
         finally:
             turns.end(turn)

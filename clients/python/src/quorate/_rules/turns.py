@@ -13,6 +13,8 @@ LARGE_COST = 8 * 2**10
 BYTES_MAX = 4 * 2**20
 # An attempt counts at least this much, which allows 256.
 BYTES_LEAST = 16 * 2**10
+# A large write may take this many times as long as the last one. A node refuses it after two thirds of that.
+PATIENCE_FACTOR = 3
 
 
 class Turn:
@@ -41,6 +43,8 @@ class Turns:
         self._free = BYTES_MAX
         self.granted = 0
         """The number of attempts in progress."""
+        self.patience = 0.0
+        """The least time for an attempt. Behind slow ones that succeed, a shorter one would be sent again."""
         self._waiting: list[tuple[float, int, Turn]] = []
         self._numbers = count()
 
@@ -59,6 +63,12 @@ class Turns:
                 self._free += turn.weight
                 self.granted -= 1
             self._grant()
+            if not self.granted:
+                self.patience = 0.0
+
+    def record_success(self, took: float) -> None:
+        """Takes the time of an attempt that still has its turn."""
+        self.patience = PATIENCE_FACTOR * took
 
     def _grant(self) -> None:
         while self._waiting and ((first := self._waiting[0][2]).has_ended or first.weight <= self._free):
