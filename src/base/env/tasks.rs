@@ -34,6 +34,10 @@ const PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Such a thread gets a tenth of the share of others. With less, it would hold its locks for too long.
 const LOW_PRIORITY_NICE: i32 = 10;
+/// It starves if it has worked for less than a sixth of this time. The work then has the usual priority for a while.
+const LOW_PRIORITY_TIME: Duration = Duration::from_millis(400);
+const STARVED_PART: u32 = 6;
+const USUAL_PRIORITY_TIME: Duration = Duration::from_millis(1_600);
 
 /// Spawns a task. It belongs to the lifetime of the current task, if that has one.
 pub fn spawn<F>(work: F) -> JoinHandle<F::Output>
@@ -251,19 +255,50 @@ pub async fn background<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'st
     done
 }
 
-/// Like [`offload`], for long work that should take only the processor time that requests leave. It gets a new thread, since
-/// a thread cannot raise its priority again.
-pub async fn at_low_priority<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    if rng::is_seeded() {
-        return offload(work).await;
-    }
+/// Like [`offload`], for long work that should take only the processor time that requests leave. Repeats `step` until it has
+/// a result. While other programs leave too little time, most steps have the usual priority.
+pub async fn repeat_at_low_priority<T: Send + 'static>(
+    mut step: impl FnMut() -> Option<T> + Send + 'static,
+) -> T {
+    let is_simulated = rng::is_seeded();
+    offload(move || {
+        loop {
+            let lowered = if is_simulated { None } else { repeat_lowered(&mut step) };
+            if let Some(done) = lowered.or_else(|| repeat_for(USUAL_PRIORITY_TIME, &mut step)) {
+                return done;
+            }
+        }
+    })
+    .await
+}
 
-    let lowered = move || {
+/// Uses a new thread, since a thread cannot raise its priority again. `None`: that thread has starved, or has not started.
+fn repeat_lowered<T: Send>(step: &mut (impl FnMut() -> Option<T> + Send)) -> Option<T> {
+    let lowered = || {
         // On Linux this changes only the thread. After a failure, the work has the usual priority.
         let _ = nice(LOW_PRIORITY_NICE);
-        work()
+        loop {
+            let (began, worked_before) = (Instant::now(), processor_time());
+            let done = repeat_for(LOW_PRIORITY_TIME, step);
+            if done.is_some() || (processor_time() - worked_before) * STARVED_PART < began.elapsed() {
+                return done;
+            }
+        }
     };
-    offload(move || thread::spawn(lowered).join().unwrap_or_else(|panic| resume_unwind(panic))).await
+    thread::scope(|scope| {
+        let thread = thread::Builder::new().spawn_scoped(scope, lowered).ok()?;
+        thread.join().unwrap_or_else(|panic| resume_unwind(panic))
+    })
+}
+
+fn repeat_for<T>(time: Duration, step: &mut impl FnMut() -> Option<T>) -> Option<T> {
+    let end = Instant::now() + time;
+    loop {
+        let done = step();
+        if done.is_some() || Instant::now() >= end {
+            return done;
+        }
+    }
 }
 
 fn pause_after(waited: Duration) -> Duration {
@@ -316,6 +351,18 @@ mod tests {
     use super::*;
 
     const GRACE: Duration = Duration::from_secs(1);
+
+    #[tokio::test]
+    async fn work_that_gets_no_processor_leaves_its_low_priority() {
+        let usual = nice(0).unwrap();
+        let mut priorities = Vec::new();
+        let step = move || {
+            priorities.push(nice(0).unwrap());
+            thread::park_timeout(LOW_PRIORITY_TIME * 2);
+            (priorities.len() == 2).then(|| priorities.clone())
+        };
+        assert_eq!(repeat_at_low_priority(step).await, [(usual + LOW_PRIORITY_NICE).min(19), usual]);
+    }
 
     #[tokio::test]
     async fn the_first_failure_stops_all_tasks_in_reverse_order() {

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use quorate_base::env::tasks::{TaskResult, at_low_priority, background, offload};
+use quorate_base::env::tasks::{TaskResult, background, offload, repeat_at_low_priority};
 use quorate_base::telemetry::metrics;
 use quorate_storage::engine::{Backlog, Engine, EngineError};
 use quorate_storage::machine::{Applied, MachineError};
@@ -187,7 +187,11 @@ pub async fn work_off(engine: Arc<dyn Engine>, stop: CancellationToken) -> TaskR
             Backlog::Nothing | Backlog::Some => background(move || working.work_off()).await?,
             Backlog::Much => {
                 let stop = stop.clone();
-                at_low_priority(move || work_off_while_much(&*working, &stop)).await?
+                let step = move || match working.work_off() {
+                    Ok(Backlog::Much) if !stop.is_cancelled() => None,
+                    other => Some(other),
+                };
+                repeat_at_low_priority(step).await?
             }
             // Writes will soon need the locks of this work, so it must not wait for a processor.
             Backlog::Urgent => offload(move || working.work_off()).await?,
@@ -197,16 +201,6 @@ pub async fn work_off(engine: Arc<dyn Engine>, stop: CancellationToken) -> TaskR
         }
     }
     Ok(())
-}
-
-/// Blocks.
-fn work_off_while_much(engine: &dyn Engine, stop: &CancellationToken) -> Result<Backlog, EngineError> {
-    loop {
-        let backlog = engine.work_off()?;
-        if backlog != Backlog::Much || stop.is_cancelled() {
-            return Ok(backlog);
-        }
-    }
 }
 
 #[cfg(test)]
