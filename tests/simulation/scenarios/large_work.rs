@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate::client::Kv;
 use quorate::client::kv::{Outcome, ReadOptions, WriteOptions};
+use quorate::error::Error;
 use quorate::node::replicas::replica::Replica;
 use quorate::node::replicas::writes::Turn;
 use quorate::types::request::{Mutation, Operation, ReadKind, Write, WriteKind};
@@ -146,5 +147,23 @@ fn repetitions_of_a_large_write_share_its_entry() {
         let answers = join_all([0, 50, 100].map(attempt)).await;
         assert!(answers[0] == answers[1] && answers[1] == answers[2], "{answers:?}");
         assert_eq!(leader.group().view().last_index - entries_before, 4, "a repetition was logged again");
+    });
+}
+
+/// A client would repeat the write at a leader that calls itself overloaded.
+#[test]
+fn a_leader_that_is_cut_off_calls_no_large_write_overloaded() {
+    with_large_entries(async |cluster| {
+        let clock = three_shards(cluster).await;
+        let (node, leader) = leader_of(cluster, "m");
+        let others = NODES.into_iter().filter(|other| *other != node);
+        cluster.net.change(|state| state.cut.extend(others.flat_map(|other| [(node, other), (other, node)])));
+        sleep(leader.group().lease()).await;
+
+        let operations = vec![Mutation::put("m".into(), vec![1; 20_000].into(), None)];
+        let kind = WriteKind::Keys { conditions: Vec::new(), operations };
+        let write = Write { id: RequestId::new(clock.wall_ms() - 1_000, [1; 10]), kind };
+        let refused = leader.write(&write, None, Turn::Until(Instant::now() + Duration::from_secs(1))).await;
+        assert!(matches!(refused, Err(Error::Unavailable { .. })), "{refused:?}");
     });
 }

@@ -62,7 +62,7 @@ pub(super) struct Job {
 }
 
 struct Caller {
-    /// If the job still waits at this time, the caller is refused as Overloaded.
+    /// If the job still waits at this time, the caller is refused.
     too_late: Option<Instant>,
     outcome: oneshot::Sender<Result<Answer>>,
 }
@@ -98,12 +98,12 @@ impl Job {
     }
 
     /// Refuses the callers that have waited too long. Returns whether any other still waits.
-    fn keep_waiting_callers(&mut self, now: Instant) -> bool {
+    fn keep_waiting_callers(&mut self, now: Instant, refusal: impl Fn() -> Error) -> bool {
         let is_done = |caller: &mut Caller| {
             caller.outcome.is_closed() || caller.too_late.is_some_and(|too_late| too_late <= now)
         };
         for caller in self.callers.extract_if(.., is_done) {
-            let _ = caller.outcome.send(Err(large_writes_overloaded()));
+            let _ = caller.outcome.send(Err(refusal()));
         }
         !self.callers.is_empty()
     }
@@ -228,7 +228,8 @@ impl LargeWork {
 
         let now = Instant::now();
         if now >= self.next_check {
-            self.queue.retain(|waiting| waiting.job.keep_waiting_callers(now));
+            self.queue
+                .retain(|waiting| waiting.job.keep_waiting_callers(now, || reason_of_wait(&self.group)));
             self.next_check = now + CHECK_INTERVAL;
         }
 
@@ -289,6 +290,14 @@ impl LargeWork {
             waiting.job.answer(&Err(refusal.clone()));
         }
     }
+}
+
+/// The error for a caller that has waited too long. A client stays with an overloaded leader, but must leave one that is cut off.
+fn reason_of_wait(group: &Group) -> Error {
+    if group.unanswered_for().is_some_and(|time| time > group.lease()) {
+        return Error::unavailable(group.id(), "its leader gets no answer from a majority");
+    }
+    large_writes_overloaded()
 }
 
 /// The error for a large write that finds too many others before it.
