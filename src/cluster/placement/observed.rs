@@ -6,11 +6,15 @@
 //! had time to report. While placement had no leader, no reports were received: after a power failure nodes
 //! may start one after the other. So a node that was recorded as not reporting is considered dead only after
 //! at least a fifth of the usual waiting time.
+//!
+//! A recorded descriptor does not say which replicas vote. Only a report with the same `epoch.conf` does. Without one,
+//! nothing is planned for the shard, and its operator gets no step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_base::injected::is_injected;
 use quorate_base::types::node::{Duty, Role};
 use quorate_base::types::policy::Policy;
 use quorate_base::types::read_replicas::ReadReplicas;
@@ -275,6 +279,8 @@ impl ObservedState {
         shard.quiet_for = history.quiet_since.map_or(Duration::ZERO, ago);
         shard.target_waited = history.pending.map_or(Duration::ZERO, |(_, since)| ago(since));
         shard.rejected_by = history.rejections.keys().copied().collect();
+        shard.are_voters_known = is_injected("voters-assumed")
+            || history.report.as_ref().is_some_and(|(report, _)| report.epoch.conf == descriptor.epoch.conf);
         if let Some((report, _)) = &history.report {
             shard.learners = report.learners.iter().copied().collect();
             shard.bytes = report.size.bytes;

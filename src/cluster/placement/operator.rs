@@ -74,12 +74,17 @@ pub enum Progress {
     Done,
     /// The shard has changed in another way than planned.
     Stale,
+    /// The shard's leader has not reported which replicas vote.
+    Unknown,
 }
 
 /// The next step for the shard in its current state.
 pub fn progress(operator: &Operator, shard: &ShardView) -> Progress {
     if is_done(operator, shard) {
         return Progress::Done;
+    }
+    if !shard.are_voters_known {
+        return Progress::Unknown;
     }
     if !is_on_track(operator, shard) {
         return Progress::Stale;
@@ -133,14 +138,15 @@ pub fn can_replace(shard: &ShardView, read_replica: Replica) -> bool {
 
 fn is_done(operator: &Operator, shard: &ShardView) -> bool {
     let is_gone = |replica: &Replica| !shard.descriptor.replicas.contains(replica);
+    let has_voter_on = |node: NodeId| shard.are_voters_known && shard.voter_on(node).is_some();
     match &operator.action {
-        Action::Add { to } => shard.voter_on(*to).is_some(),
+        Action::Add { to } => has_voter_on(*to),
         Action::AddReadReplica { to } => shard.read_replica_on(*to).is_some(),
         Action::Remove { replica } => is_gone(replica),
         Action::Move { from, to } if from.id.is_read_replica() => {
             is_gone(from) && shard.read_replica_on(*to).is_some()
         }
-        Action::Move { from, to } => is_gone(from) && shard.voter_on(*to).is_some(),
+        Action::Move { from, to } => is_gone(from) && has_voter_on(*to),
         Action::Transfer { to, .. } => shard.leading().is_some_and(|leading| leading.node == *to),
         Action::Split { .. } => shard.descriptor.epoch.bounds > operator.epoch.bounds,
         // A merge raises `epoch.bounds` above the values of both shards.
@@ -223,6 +229,7 @@ mod tests {
             replicas: ids.map(|id| replica(*id)).collect(),
         });
         shard.learners = learners.iter().copied().map(ReplicaId).collect();
+        shard.are_voters_known = true;
         shard.leader = Some(ReplicaId(leader));
         shard
     }
@@ -261,6 +268,16 @@ mod tests {
         assert_eq!(progress(&operator, &shard(14, &[1, 2, 3, 14], &[], 1)), remove);
         assert_eq!(progress(&operator, &shard(2, &[1, 2, 3, 14], &[], 1)), remove);
         assert_eq!(progress(&operator, &shard(14, &[2, 3, 14], &[], 1)), Progress::Done);
+    }
+
+    #[test]
+    fn an_operator_gets_no_step_while_the_voters_are_unknown() {
+        let shard = ShardView { are_voters_known: false, ..shard(1, &[1, 2, 3, 14], &[], 1) };
+        let add = operator(Action::Add { to: NodeId(4) });
+        let remove = operator(Action::Remove { replica: replica(3) });
+        for operator in [add, remove, moves(3)] {
+            assert_eq!(progress(&operator, &shard), Progress::Unknown, "{operator}");
+        }
     }
 
     #[test]

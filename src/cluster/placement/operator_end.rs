@@ -11,6 +11,8 @@ use crate::placement::operator::{Progress, hinders_repair, pending_target, progr
 use crate::placement::shard::ShardView;
 use crate::placement::view::View;
 
+const UNSUITABLE: &str = "cancelled, the target node is no longer suitable";
+
 /// Why the operator ends, as administrators see it. `None` if it continues.
 pub(super) fn end_reason(
     operator: &Operator,
@@ -27,7 +29,9 @@ pub(super) fn end_reason(
     match progress(operator, shard) {
         Progress::Done if !is_unmerged => Some("done"),
         Progress::Done | Progress::Stale => Some("cancelled, the shard has changed"),
-        Progress::Next(..) if operator.has_expired(now) => Some("timed out"),
+        Progress::Next(..) | Progress::Unknown if operator.has_expired(now) => Some("timed out"),
+        Progress::Unknown if target_is_suitable(operator, shard, view, policy) => None,
+        Progress::Unknown => Some(UNSUITABLE),
         Progress::Next(..) => early_end_reason(operator, shard, view, policy),
     }
 }
@@ -45,7 +49,7 @@ fn early_end_reason(
         return Some("failed, the target node did not accept it");
     }
     if !target_is_suitable(operator, shard, view, policy) {
-        return Some("cancelled, the target node is no longer suitable");
+        return Some(UNSUITABLE);
     }
     if must_transfer_first(operator, shard, view, policy) {
         return Some("cancelled, the leadership is transferred first");

@@ -132,6 +132,7 @@ impl OverviewSource<'_> {
         let shard = self.view.shard(operator.shard);
         let (progress, step) = match shard.map(|shard| progress(operator, shard)) {
             Some(Progress::Next(step, _)) => ("next", step.to_string()),
+            Some(Progress::Unknown) => ("next", "wait for a report from the shard's leader".to_owned()),
             Some(Progress::Done) => ("done", "done".to_owned()),
             Some(Progress::Stale) | None => {
                 ("stale", "cancel the operator, because the shard has changed".to_owned())

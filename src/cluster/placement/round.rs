@@ -216,7 +216,7 @@ mod tests {
         fn report_at(&mut self, at_s: u64, node: u64, bytes: u64, sync: Duration) {
             let led = ShardReport {
                 shard: ShardId(9),
-                epoch: Epoch::default(),
+                epoch: self.state.shard(ShardId(9)).unwrap().epoch,
                 leader: ReplicaId(1),
                 term: 1,
                 led_for: Duration::from_secs(100),
@@ -268,19 +268,24 @@ mod tests {
             (setup, add)
         }
 
+        /// Records a fourth replica, without a report that says whether it votes.
+        fn record_replica_on_n4(&mut self) {
+            let mut grown = shard(1);
+            grown.epoch.conf += 1;
+            grown.replicas.push(Replica { id: ReplicaId(4), node: NodeId(4) });
+            self.state.apply(PlacementCommand::RecordShard(grown));
+        }
+
         /// The replica on this node is being moved, and n4 has become a voter.
         fn with_copied_replica(from: usize) -> (Setup, Operator) {
             let (_, add) = Setup::with_replica_added_on_n4();
-            let mut grown = shard(1);
-            let operator =
-                Operator { action: Action::Move { from: grown.replicas[from - 1], to: NodeId(4) }, ..add };
-            grown.epoch.conf += 1;
-            grown.replicas.push(Replica { id: ReplicaId(4), node: NodeId(4) });
+            let from = shard(1).replicas[from - 1];
+            let operator = Operator { action: Action::Move { from, to: NodeId(4) }, ..add };
 
             let mut setup = Setup::of(4, 0);
             setup.state.apply(PlacementCommand::RecordOperators(vec![operator.clone()]));
             setup.round(0);
-            setup.state.apply(PlacementCommand::RecordShard(grown));
+            setup.record_replica_on_n4();
             (setup, operator)
         }
 
@@ -341,6 +346,31 @@ mod tests {
         }
         let failure = format!("failed, the target node did not accept it: {add}");
         assert_eq!(setup.round_with_four(30, 1), [failure]);
+    }
+
+    #[test]
+    fn a_copy_is_not_done_until_a_report_shows_the_new_voter() {
+        let (mut setup, add) = Setup::with_replica_added_on_n4();
+        setup.record_replica_on_n4();
+        assert_eq!(setup.round(0), [""; 0], "a learner counts as a voter after an older report");
+
+        setup.observed = ObservedState::new(Duration::ZERO);
+        (2..=4).for_each(|node| setup.report(node, 0));
+        assert_eq!(setup.round(1), [""; 0], "a learner counts as a voter without a report");
+
+        setup.report(1, 0);
+        assert_eq!(setup.round(2), [format!("done: {add}")]);
+    }
+
+    #[test]
+    fn no_voter_is_removed_for_a_replica_that_may_be_a_learner() {
+        let mut setup = Setup::of(4, 0);
+        setup.record_replica_on_n4();
+        assert_eq!(setup.round(0), [""; 0], "a learner counts as a voter");
+
+        setup.report(1, 0);
+        let events = setup.round(1);
+        assert!(events[0].ends_with("(remove surplus: it has 4 replicas instead of 3)"), "{events:?}");
     }
 
     #[test]
@@ -480,6 +510,7 @@ mod tests {
         grown.epoch.conf += 1;
         grown.replicas.push(Replica { id: ReplicaId(4), node: NodeId(4) });
         setup.state.apply(PlacementCommand::RecordShard(grown));
+        setup.report(1, 1);
         assert_eq!(setup.round(1), [""; 0], "it continues");
         (1..=3).for_each(|node| setup.report_at(5, node, 1, Duration::ZERO));
         let said = setup.round(5);

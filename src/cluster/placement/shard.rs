@@ -22,6 +22,8 @@ pub struct ShardView {
     /// The learners among its replicas: read replicas, and replicas that are being added or are left over from an
     /// interrupted change.
     pub learners: BTreeSet<ReplicaId>,
+    /// Whether `learners` was reported for the membership in `descriptor`. Otherwise any replica may be an empty learner.
+    pub are_voters_known: bool,
     /// The leading replica; `None` when none is reported.
     pub leader: Option<ReplicaId>,
     /// How long its leader's node has led it, including the time before a split.
@@ -71,6 +73,7 @@ impl ShardView {
         ShardView {
             descriptor,
             learners: BTreeSet::new(),
+            are_voters_known: false,
             leader: None,
             led_for: Duration::ZERO,
             has_changed_leader: false,
@@ -99,7 +102,8 @@ impl ShardView {
         self.descriptor.id == ShardId::PLACEMENT
     }
 
-    /// The replicas that count in its quorum.
+    /// The replicas that count in its quorum. Without `are_voters_known`, these may include learners, so no step may be
+    /// based on them.
     pub fn voters(&self) -> impl Iterator<Item = Replica> {
         self.descriptor.voting_replicas().filter(|replica| !self.learners.contains(&replica.id))
     }

@@ -89,6 +89,7 @@ impl Drawing {
         match progress(operator, shard) {
             Progress::Done => OperatorResult::Done,
             Progress::Stale => OperatorResult::Stale,
+            Progress::Unknown => unreachable!("the voters of a drawn shard are known"),
             Progress::Next(..) if operator.has_expired(self.now) => OperatorResult::Expired,
             Progress::Next(step, epoch) => {
                 assert_eq!(epoch, shard.descriptor.epoch);

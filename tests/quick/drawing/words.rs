@@ -322,6 +322,7 @@ fn draw_shard(words: &[&str]) -> ShardView {
         epoch: Epoch { conf: 1, bounds: 1 },
         replicas: Vec::new(),
     });
+    shard.are_voters_known = true;
     (shard.bytes, shard.keys) = (10 * MIB, 100);
     shard.led_for = Duration::from_secs(3_600);
     shard.measured_for = Some(Duration::ZERO);

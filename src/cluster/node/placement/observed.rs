@@ -239,7 +239,7 @@ fn steps(state: &PlacementState, observed: &ObservedState, node: NodeId, now: Du
         }
         match progress(operator, &shard) {
             Progress::Next(step, epoch) => Some(ShardStep { shard: operator.shard, epoch, step }),
-            Progress::Done | Progress::Stale => None,
+            Progress::Done | Progress::Stale | Progress::Unknown => None,
         }
     });
     steps.collect()

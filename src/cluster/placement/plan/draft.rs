@@ -313,7 +313,7 @@ impl<'a> Draft<'a> {
         in_progress.or_else(|| self.planned.get(id))
     }
 
-    /// Whether the shard has a leader and a majority of its voters, all on nodes that report. Otherwise no
+    /// Whether the shard's voters are known, and its leader and a majority of them are on nodes that report. Otherwise no
     /// operator can be carried out.
     pub(super) fn is_led(&self, shard: &ShardView) -> bool {
         !self.unled.contains(&shard.descriptor.id)
@@ -323,7 +323,7 @@ impl<'a> Draft<'a> {
         let is_live = |voter: &Replica| self.is_live(voter.node);
         let live = shard.voters().filter(is_live).count();
         let has_live_leader = shard.leading().is_some_and(|leading| is_live(&leading));
-        has_live_leader && live > shard.voters().count() / 2
+        shard.are_voters_known && has_live_leader && live > shard.voters().count() / 2
     }
 
     /// Whether a node has more broken links than the shard's leader. Such a node would give the leadership back,
