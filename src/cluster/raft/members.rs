@@ -41,8 +41,6 @@ pub struct ObservedMembership {
 /// The progress of a group's replicas, as one of them observes it.
 pub struct Progress {
     pub term: u64,
-    /// The replicas that are not voters.
-    pub learners: Vec<ReplicaId>,
     /// How many log entries each replica lacks. Contains only replicas that have responded to this leader;
     /// empty on a follower.
     pub lags: Vec<(ReplicaId, u64)>,
@@ -135,7 +133,6 @@ impl Group {
         let nodes = membership.nodes();
         Progress {
             term: metrics.current_term,
-            learners: membership.non_write_voter_ids().collect(),
             lags: nodes.filter_map(|(id, _)| Some((*id, lag(&metrics, *id)?))).collect(),
         }
     }

@@ -51,6 +51,12 @@ impl Membership {
         self.voters.len() > 1
     }
 
+    /// The replicas that are in no set of voters, including read replicas.
+    pub fn learners(&self) -> Vec<ReplicaId> {
+        let is_learner = |id: &ReplicaId| !self.voters.iter().any(|voters| voters.contains(id));
+        self.nodes.keys().copied().filter(is_learner).collect()
+    }
+
     /// All replicas by id, including learners.
     pub fn replicas(&self) -> Vec<Replica> {
         let replicas = self.nodes.iter();
@@ -75,6 +81,7 @@ mod tests {
         assert_eq!(*membership.encode(), old);
         let all = [replica(7, 1), replica(8, 3), replica(9, 2)];
         assert_eq!(membership.replicas(), all);
+        assert_eq!(membership.learners(), [ReplicaId(8)]);
         assert!(!membership.is_joint());
     }
 

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use quorate_base::types::report::{Load, ShardReport, Work};
 use quorate_base::types::request_sample::RequestSample;
 use quorate_base::types::{Key, ShardId};
+use quorate_storage::machine::Membership;
 
 use crate::node::replicas::load_counter::LoadCounter;
 use crate::node::replicas::registry::Registry;
@@ -93,6 +94,8 @@ impl LedShards {
         let (sample, requests) = samples(replica.load_counter(), load, sample_bytes_left).unzip();
         lead.requests = requests;
 
+        // From the same row as the epoch. The log may be ahead, and no longer list a learner that the descriptor still has.
+        let membership = Membership::decode(&row.applied.membership).unwrap_or_default();
         let progress = replica.group().progress();
         ShardReport {
             shard,
@@ -100,7 +103,7 @@ impl LedShards {
             leader: replica.group().replica(),
             term: progress.term,
             led_for: now.saturating_duration_since(lead.since),
-            learners: progress.learners,
+            learners: membership.learners(),
             lags: progress.lags,
             size: row.size,
             load,

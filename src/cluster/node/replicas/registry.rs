@@ -187,26 +187,28 @@ impl Registry {
     /// A group's shard descriptor as applied here. Placement is described as a shard without keys.
     pub fn descriptor(&self, id: GroupId) -> Result<ShardDescriptor> {
         let GroupId::Shard(shard) = id else {
-            return self.placement_descriptor();
+            return self.placement_group().map(|(descriptor, _)| descriptor);
         };
         Ok(self.shard(shard)?.reader().descriptor())
     }
 
-    fn placement_descriptor(&self) -> Result<ShardDescriptor> {
+    /// The descriptor of placement's group as applied here, with the membership that it describes.
+    pub fn placement_group(&self) -> Result<(ShardDescriptor, Membership)> {
         let reader = self.placement().ok_or_else(|| no_replica(GroupId::Placement))?;
         let applied = reader.applied();
-        let replicas = match applied.membership_position {
-            Some(_) => Membership::decode(&applied.membership)
-                .map_err(|error| Error::Internal(error.to_string()))?
-                .replicas(),
-            None => Vec::new(),
+        let membership = match applied.membership_position {
+            Some(_) => {
+                Membership::decode(&applied.membership).map_err(|error| Error::Internal(error.to_string()))?
+            }
+            None => Membership::default(),
         };
-        Ok(ShardDescriptor {
+        let descriptor = ShardDescriptor {
             id: ShardId::PLACEMENT,
             range: KeyRange { start: Key::new(), end: Some(Key::new()) },
             epoch: Epoch { conf: applied.membership_position.map_or(0, |at| at.index), bounds: 0 },
-            replicas,
-        })
+            replicas: membership.replicas(),
+        };
+        Ok((descriptor, membership))
     }
 
     /// A replica on this node whose shard overlaps a key range.

@@ -170,7 +170,7 @@ impl PlacementClient {
     /// The state of the placement group, from its leader.
     pub fn own_group(&self) -> Result<(ShardDescriptor, ShardReport)> {
         let group = self.group()?;
-        let descriptor = self.shared.registry.descriptor(GroupId::Placement)?;
+        let (descriptor, membership) = self.shared.registry.placement_group()?;
         let progress = group.progress();
         let report = ShardReport {
             shard: descriptor.id,
@@ -178,7 +178,7 @@ impl PlacementClient {
             leader: group.replica(),
             term: progress.term,
             led_for: Duration::ZERO,
-            learners: progress.learners,
+            learners: membership.learners(),
             lags: progress.lags,
             size: Size::default(),
             load: Load::default(),
