@@ -4480,13 +4480,13 @@ pub struct CopyProgress {
     /// The node that receives the copy.
     #[prost(uint64, tag = "2")]
     pub node: u64,
-    /// The size of the keys and values that were sent. Their older versions are sent too, but do not count.
+    /// The size of the keys and values that were sent, with their older versions.
     #[prost(uint64, tag = "3")]
     pub sent_bytes: u64,
     /// The same for the whole shard.
     #[prost(uint64, tag = "4")]
     pub total_bytes: u64,
-    /// An estimate from the speed so far. Not set: nothing was sent yet.
+    /// An estimate from the speed so far. Not set: nothing was sent yet, or more than expected.
     #[prost(uint64, optional, tag = "5")]
     pub time_left_ms: ::core::option::Option<u64>,
 }

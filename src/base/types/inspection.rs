@@ -110,10 +110,10 @@ pub struct CopyProgress {
     pub shard: ShardId,
     /// The node that receives the copy.
     pub node: NodeId,
-    /// The size of the keys and values that were sent. Their older versions are sent too, but do not count.
+    /// The size of the keys and values that were sent, with their older versions.
     pub sent_bytes: u64,
     pub total_bytes: u64,
-    /// An estimate from the speed so far. `None`: nothing was sent yet.
+    /// An estimate from the speed so far. `None`: nothing was sent yet, or more than expected.
     pub time_left: Option<Duration>,
 }
 
@@ -125,7 +125,11 @@ impl CopyProgress {
 
     /// The same copy after it has sent so many bytes in this time.
     pub fn after(self, sent_bytes: u64, took: Duration) -> CopyProgress {
-        let sent_bytes = sent_bytes.min(self.total_bytes);
+        // The total is an estimate, which can be too low soon after a restart.
+        if sent_bytes > self.total_bytes {
+            return CopyProgress { sent_bytes, total_bytes: sent_bytes, time_left: None, ..self };
+        }
+
         let left_s = took.as_secs_f64() * (self.total_bytes - sent_bytes) as f64 / sent_bytes as f64;
         CopyProgress { sent_bytes, time_left: Duration::try_from_secs_f64(left_s).ok(), ..self }
     }

@@ -126,7 +126,7 @@ pub trait SnapshotSource: Send + 'static {
     fn next(&mut self) -> Result<Option<Bytes>, MachineError>;
 }
 
-/// The bytes of keys and values in a snapshot, without their older versions.
+/// The bytes of keys and values in a snapshot, with their older versions. The total is an estimate.
 #[derive(Debug, Clone, Default)]
 pub struct SnapshotShare {
     /// Rises while the chunks are read.

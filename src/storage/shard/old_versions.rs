@@ -67,6 +67,7 @@ impl OldVersions {
     }
 }
 
-fn stored_bytes(size: Size) -> u64 {
+/// What old versions with these keys and values count in the estimate.
+pub(super) fn stored_bytes(size: Size) -> u64 {
     size.bytes + size.keys * VERSION_BYTES
 }

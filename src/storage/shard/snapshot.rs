@@ -6,14 +6,14 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
 use quorate_base::codec::frame::{FRAME_BYTES, FrameError, FrameKind, FrameReader, FrameWriter};
 use quorate_base::codec::layout::{Family, KeyParts};
 use quorate_base::codec::{layout, value};
-use quorate_base::types::shard::Epoch;
+use quorate_base::types::shard::{Epoch, Size};
 
 use crate::engine::{Batch, Engine, Pair};
 use crate::machine::{
@@ -22,6 +22,7 @@ use crate::machine::{
 };
 use crate::mvcc::version::Header;
 use crate::mvcc::write::older_location;
+use crate::shard::old_versions::stored_bytes;
 use crate::shard::read::ShardReader;
 use crate::shard::row::Row;
 use crate::shard::runs::Runs;
@@ -54,8 +55,8 @@ pub(crate) struct Source {
     writer: FrameWriter,
     ready: VecDeque<Pair>,
     count: Count,
-    /// The size of the keys and values in the chunks so far, as the row counts it.
-    read_bytes: Arc<AtomicU64>,
+    /// Sums [`counted_bytes`] for the chunks so far.
+    share: SnapshotShare,
     stage: Stage,
 }
 
@@ -69,13 +70,14 @@ impl Source {
     /// Begins at the replica's position. No entry may be applied during this call.
     pub(crate) fn new(reader: &ShardReader) -> Result<Source, MachineError> {
         let walk = Walk::for_snapshot(reader);
+        let total_bytes = walk.row().size.bytes + reader.old_version_bytes();
         Ok(Source {
             reader: reader.clone(),
             writer: FrameWriter::default(),
             ready: walk.undecided()?.into(),
             walk,
             count: Count::default(),
-            read_bytes: Arc::default(),
+            share: SnapshotShare { read_bytes: Arc::default(), total_bytes },
             stage: Stage::Head,
         })
     }
@@ -95,7 +97,7 @@ impl Source {
                 break;
             }
             self.count.add(pair);
-            self.read_bytes.fetch_add(bytes_of_user(pair), Ordering::Relaxed);
+            self.share.read_bytes.fetch_add(counted_bytes(pair), Ordering::Relaxed);
             put_pair(&mut payload, pair);
             self.ready.pop_front();
         }
@@ -110,7 +112,7 @@ impl SnapshotSource for Source {
     }
 
     fn share(&self) -> SnapshotShare {
-        SnapshotShare { read_bytes: Arc::clone(&self.read_bytes), total_bytes: self.walk.row().size.bytes }
+        self.share.clone()
     }
 
     fn next(&mut self) -> Result<Option<Bytes>, MachineError> {
@@ -283,17 +285,27 @@ fn wrong(reason: &str) -> MachineError {
     MachineError(format!("a received snapshot is invalid: {reason}"))
 }
 
-/// About the bytes of key and value if the record is the newest version of a key that exists, and otherwise 0.
-fn bytes_of_user((sent_key, record): &Pair) -> u64 {
+/// About what a record adds to the size of the shard, or to the estimate of its old versions.
+fn counted_bytes((sent_key, record): &Pair) -> u64 {
     /// The family, and the end of the key.
     const BESIDE_KEY: usize = 3;
+    /// An older version also has its timestamp there.
+    const BESIDE_OLD_KEY: usize = BESIDE_KEY + 8;
 
-    if sent_key.first() != Some(&(Family::Newest as u8)) {
-        return 0;
+    let size = |beside_key: usize| {
+        let header = Header::of(record).ok().filter(|header| !header.is_tombstone())?;
+        let key_bytes = sent_key.len().saturating_sub(beside_key) as u64;
+        Some(Size { keys: 1, bytes: key_bytes + header.value_bytes(record).ok()? })
+    };
+
+    let is_in = |family: Family| sent_key.first() == Some(&(family as u8));
+    if is_in(Family::Newest) {
+        size(BESIDE_KEY).map_or(0, |size| size.bytes)
+    } else if is_in(Family::History) {
+        size(BESIDE_OLD_KEY).map_or(0, stored_bytes)
+    } else {
+        0
     }
-    let header = Header::of(record).ok().filter(|header| !header.is_tombstone());
-    let value_bytes = header.and_then(|header| header.value_bytes(record).ok());
-    value_bytes.map_or(0, |bytes| bytes + sent_key.len().saturating_sub(BESIDE_KEY) as u64)
 }
 
 fn put_pair(out: &mut Vec<u8>, (engine_key, record): &Pair) {

@@ -87,6 +87,25 @@ fn old_versions_are_counted_as_they_are_measured() {
 }
 
 #[test]
+fn the_progress_of_a_snapshot_includes_old_versions() {
+    let mut machine = seeded(memory());
+    let mut leader = Leader::new();
+    for bytes in [1_000, 20_000, 3_000, 500] {
+        let operations = vec![Mutation::put(key(1), vec![7; bytes].into(), None)];
+        let write = leader.create_write(WriteKind::Keys { conditions: Vec::new(), operations });
+        machine.apply(&[leader.command(vec![write]).0]).unwrap();
+    }
+
+    let mut source = machine.snapshot().unwrap();
+    let share = source.share();
+    while source.next().unwrap().is_some() {}
+
+    let read_bytes = share.read_bytes.load(Ordering::Relaxed);
+    assert!((24_500..25_000).contains(&share.total_bytes), "{share:?}");
+    assert!(read_bytes.abs_diff(share.total_bytes) < 50, "{share:?}");
+}
+
+#[test]
 fn a_snapshot_keeps_the_files_of_its_versions_for_twice_the_history() {
     let mut writer = Writer::new();
     let reader = writer.machine.reader();

@@ -46,5 +46,6 @@ mod tests {
         let took = Duration::from_secs(10);
         assert_eq!(text(copy.after(0, took)), "copied 0 B of 5.00 GiB");
         assert_eq!(text(copy.after(1 << 30, took)), "copied 1.00 GiB of 5.00 GiB, 40s left");
+        assert_eq!(text(copy.after(6 << 30, took)), "copied 6.00 GiB of 6.00 GiB");
     }
 }
