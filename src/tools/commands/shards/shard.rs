@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use quorate_api::error::{Advice, Error};
 use quorate_api::wire::request::OverviewQuery;
 use quorate_base::types::key::{Anchor, KEY_BYTES_MAX};
+use quorate_base::types::log::RaftRole;
 use quorate_base::types::report::ShardReport;
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{GroupId, Key, KeyRange, NodeId, ShardId};
@@ -100,6 +101,9 @@ pub async fn run(args: ShardArgs, context: &Context) -> Result<(), Failure> {
 Each shard has the keys from START up to, but not including, END; - is the start or the end of the
 key space. The list comes from the nodes: it lacks shards of which no node answers. --wide shows
 whole keys, the role of each replica, and the size and load that placement knows.
+
+A replica that is marked as filling (learner with --wide), failed or silent does not vote now. Do not
+count on it when you stop other nodes.
 
 Example:
   quorate shard list
@@ -209,6 +213,8 @@ fn row(view: &ShardView, nodes: &Nodes, is_wide: bool) -> Vec<String> {
     let replicas = replicas.map(|seen| match (&seen.role, nodes.shown(seen.replica.node)) {
         (None, node) => format!("{node} silent"),
         (Some(role), node) if is_wide => format!("{node} {role}"),
+        (Some(role), node) if role == RaftRole::Learner.as_str() => format!("{node} filling"),
+        (Some(role), node) if role == RaftRole::Failed.as_str() => format!("{node} failed"),
         (Some(_), node) => node,
     });
     vec![
@@ -561,12 +567,37 @@ fn each(context: &Context) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use quorate_base::types::ReplicaId;
+    use quorate_base::types::shard::{Epoch, Replica};
+    use quorate_client::admin::ReplicaView;
+
     use super::*;
 
     fn check(prefix: &str, count: u64, expected: &[&[u8]]) {
         let keys = even_keys(prefix.as_bytes(), count).unwrap();
         let expected = expected.iter().map(|key| Key::copy_from_slice(key));
         assert_eq!(keys, expected.collect::<Vec<_>>(), "{prefix} {count}");
+    }
+
+    #[test]
+    fn replicas_that_do_not_vote_are_marked() {
+        let roles = [Some("leader"), Some("follower"), Some("learner"), Some("failed"), None];
+        let replicas = (1..).zip(roles).map(|(id, role)| ReplicaView {
+            replica: Replica { id: ReplicaId(id), node: NodeId(id) },
+            role: role.map(str::to_owned),
+        });
+        let shard = ShardDescriptor {
+            id: ShardId(1),
+            range: KeyRange::ALL,
+            epoch: Epoch::default(),
+            replicas: Vec::new(),
+        };
+        let view = ShardView { shard, leader: None, replicas: replicas.collect() };
+        let cluster =
+            ClusterStatus { nodes: BTreeMap::new(), silent: BTreeMap::new(), unreachable: BTreeMap::new() };
+
+        let cells = row(&view, &Nodes::seen(&cluster), false);
+        assert_eq!(cells[4], "n1, n2, n3 filling, n4 failed, n5 silent");
     }
 
     #[test]
