@@ -65,6 +65,29 @@ async fn a_key_or_value_that_looks_like_an_option_gets_a_warning_unless_it_is_ma
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn deleting_an_escaped_line_of_ls_names_the_command_that_works() {
+    let cluster = Cluster::new();
+    for key in ["CORP\\ann", "bob\r", "a\tb/c"] {
+        cluster.store(key, "v");
+    }
+
+    for line in run_line(&cluster, "ls").await.out().lines() {
+        let option = if line.ends_with('/') { " --prefix" } else { "" };
+        let result = run_line(&cluster, &format!("delete{option} {line}")).await;
+        assert!(result.code == 0 && result.err.starts_with("warning: "), "{line}: {}", result.err);
+
+        let advised = &result.err[result.err.find("delete --hex").unwrap()..];
+        assert_eq!(run_line(&cluster, advised.trim_end()).await.out(), "deleted 1\n", "{advised}");
+    }
+    assert_eq!(values(&cluster), BTreeMap::new());
+
+    cluster.store(r"a\n", "v");
+    for line in [r"delete a\n", r"delete CORP\ann", "delete absent"] {
+        assert_eq!(run_line(&cluster, line).await.err, "", "{line}");
+    }
+}
+
 #[tokio::test]
 async fn an_export_to_the_name_of_another_format_names_the_way() {
     let directory = tempfile::tempdir().unwrap();

@@ -117,6 +117,42 @@ pub fn shown(bytes: &[u8]) -> String {
     shown
 }
 
+/// The bytes that [`shown`] escapes to this text. `None` if the text has no escapes, or is not a result of [`shown`].
+pub fn unescaped(text: &str) -> Option<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let mut rest = text;
+    while let Some((plain, escape)) = rest.split_once('\\') {
+        bytes.extend(plain.bytes());
+        rest = take_escape(escape, &mut bytes)?;
+    }
+    bytes.extend(rest.bytes());
+
+    (bytes != text.as_bytes() && shown(&bytes) == text).then_some(bytes)
+}
+
+/// Appends what the text after a backslash stands for, and returns the rest of the text.
+fn take_escape<'a>(text: &'a str, bytes: &mut Vec<u8>) -> Option<&'a str> {
+    let (kind, rest) = text.split_at_checked(1)?;
+    match kind {
+        "x" => {
+            let (digits, rest) = rest.split_at_checked(2)?;
+            bytes.extend(decode_hex(digits).ok()?);
+            return Some(rest);
+        }
+        "u" => {
+            let (digits, rest) = rest.strip_prefix('{')?.split_once('}')?;
+            let letter = char::from_u32(u32::from_str_radix(digits, 16).ok()?)?;
+            bytes.extend(letter.to_string().bytes());
+            return Some(rest);
+        }
+        "t" => bytes.push(b'\t'),
+        "r" => bytes.push(b'\r'),
+        "n" => bytes.push(b'\n'),
+        _ => bytes.extend(kind.bytes()),
+    }
+    Some(rest)
+}
+
 /// The lines of a text, which end with LF, CR LF or CR.
 pub fn lines(text: &str) -> impl Iterator<Item = &str> {
     text.lines().flat_map(|line| line.split('\r'))
@@ -170,6 +206,16 @@ mod tests {
     fn control_characters_are_escaped_for_terminals() {
         assert_eq!(shown("grüß\tdich\u{1b}[2J".as_bytes()), "grüß\\tdich\\u{1b}[2J");
         assert_eq!(shown(&[b'a', 0xff]), "a\\xff");
+    }
+
+    #[test]
+    fn only_what_was_escaped_is_unescaped() {
+        for key in [&b"CORP\\ann"[..], b"bob\r\n\t", b"gr\xfcn 'a' \"b\"", "grüß\u{1b}\u{85}".as_bytes()] {
+            assert_eq!(unescaped(&shown(key)).as_deref(), Some(key));
+        }
+        for text in ["plain", r"CORP\ann", r"a\", r"\x41", r"\xf", r"\ü", r"\u{d800}"] {
+            assert_eq!(unescaped(text), None, "{text}");
+        }
     }
 
     proptest! {

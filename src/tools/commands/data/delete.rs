@@ -15,7 +15,7 @@ use quorate_api::error::Effect;
 use quorate_base::types::request::Operation;
 use quorate_base::types::{KeyRange, Timestamp};
 use quorate_client::Kv;
-use quorate_client::kv::WriteOptions;
+use quorate_client::kv::{Outcome, WriteOptions};
 
 use crate::backup::restorer::DELETION_STEP_KEYS;
 use crate::commands::common::context::{Context, until_interrupted};
@@ -81,13 +81,33 @@ pub async fn delete(args: DeleteArgs, context: &Context) -> Result<(), Failure> 
     let options = args.retry.options();
     let kv = args.keyspace.kv(context)?;
     if args.expect.is_none() && args.expect_version.is_none() {
-        return print_written(&key, kv.delete(key.clone(), options).await?, context);
+        let written = kv.delete(key.clone(), options).await?;
+        if matches!(written.outcome, Outcome::Done { deleted: 0, .. }) {
+            maybe_warn_of_escapes(&args, context);
+        }
+        return print_written(&key, written, context);
     }
     let DeleteArgs { expect, expect_version, .. } = args;
     let expected = Expected { expect, expect_version, expect_absent: false, expect_present: false };
     let condition = expected.condition(key.clone(), &args.encoding)?;
     let written = kv.write(vec![condition.clone()], vec![Operation::Delete { key }], options).await;
     print_conditional(&condition, written.map_err(failure_of_unrepeatable)?, &kv, context).await
+}
+
+/// Warns after a key or prefix has matched nothing, if it looks like escaped output of `ls` or `scan`.
+fn maybe_warn_of_escapes(args: &DeleteArgs, context: &Context) {
+    let given = args.key.as_ref().or(args.range.prefix.as_ref()).filter(|_| !args.encoding.is_given());
+    let Some(given) = given else { return };
+    let Some(bytes) = text::unescaped(given) else { return };
+
+    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    let option = if args.key.is_some() { "" } else { " --prefix" };
+    let keyspace = Vec::from_iter(args.keyspace.keyspace.iter().map(|name| ("keyspace", name.to_string())));
+    let command = context.command(&format!("delete --hex{option} {hex}"), &keyspace);
+    context.note(&format!(
+        "warning: {given} matches no key; ls and scan print keys with escapes, but arguments are taken literally; \
+         if it is from their output, run: {command}"
+    ));
 }
 
 fn range_of(args: &DeleteArgs) -> Result<KeyRange, Failure> {
@@ -130,6 +150,10 @@ async fn delete_range(args: DeleteArgs, context: &Context) -> Result<(), Failure
 
     let when = format!("after {} were deleted (it is safe to repeat the command)", counted(keys, "key"));
     done.map_err(|failure| failure.of_several_requests().with_context(when))?;
+
+    if keys == 0 {
+        maybe_warn_of_escapes(&args, context);
+    }
 
     let before = undo.map(|undo| text::timestamp(undo.versions.before()));
     context.print_result(
