@@ -30,7 +30,7 @@ fn parse_other_forms(text: &str) -> Option<OffsetDateTime> {
     let text = text.to_ascii_uppercase().replace("UTC", "Z").replace("GMT", "Z").replace('Z', "+00:00");
     let forms = [
         format!("[year]-[month]-[day][first [T] [ ]]{TIME}[optional [ ]]{ZONE}"),
-        // Of `date -u`.
+        // Of `date -u` in the C locale.
         format!("{WEEKDAY} {MONTH} [day padding:space] {TIME} {ZONE} [year]"),
         // Of `date -R`, and of HTTP.
         format!("{WEEKDAY}, [day padding:none] {MONTH} [year] {TIME} {ZONE}"),
