@@ -150,7 +150,7 @@ class LifeCycle(Release):
         assert self.api.call("GET", "secrets/db-node")["data"] == secret["data"]
 
     def check_rights(self) -> None:
-        assert "Succeeded" in self.admin.run("helm test db")
+        assert "Succeeded" in self.admin.run("helm test db --logs")
         assert not json.loads(self.admin.quorate("user list -o json"))["certified"]
         for user in ["orders", "shop"]:
             refusal = self.application.put("forbidden", user).stderr
@@ -242,7 +242,7 @@ class LifeCycle(Release):
     def install_again_with_too_few_pods(self) -> None:
         self.admin.run("helm get values db --output yaml >values.yaml && helm uninstall db --wait")
         self.admin.run("helm install db deploy/helm/quorate --values values.yaml --set replicas=3 --no-hooks")
-        assert "have no pod: data-db-3, data-db-4." in self.admin.run("helm get notes db")
+        assert "keep the claims from data-db-3 on" in self.admin.run("helm get notes db")
         self.admin.run(f"{UPGRADE} --wait --timeout 10m --set replicas=5")
 
     def shrink_and_delete_the_claims(self) -> None:

@@ -55,6 +55,7 @@ def check(helm: Path) -> None:
     check_company_ca(helm)
     check_keys_and_authorities(helm)
     check_reused_values(helm)
+    check_lookups()
     print("the renderings are as expected", flush=True)
 
 
@@ -167,6 +168,14 @@ def check_keys_and_authorities(helm: Path) -> None:
     assert keys == [{"algorithm": "RSA", "size": 3072, "rotationPolicy": "Always"}] * 4
     assert rendered.count('{key: "all.pem", path: ca.crt}') == rendered.count("- name: tls\n") > 3
     assert 'configMap: {name: "company", key: "all.pem"}' in rendered and "key: ca.crt" not in rendered
+
+
+def check_lookups() -> None:
+    """A forbidden lookup fails the installation, and an account may have rights only for the chart's objects."""
+    templates = "\n".join(path.read_text() for path in (CHART / "templates").iterdir())
+    read = set(re.findall(r'lookup "[^"]+" "(\w+)"', templates))
+    created = set(re.findall(r"(?m)^kind: (\w+)", templates))
+    assert read and read <= created, f"the chart reads {read - created}, but does not create them"
 
 
 def check_reused_values(helm: Path) -> None:

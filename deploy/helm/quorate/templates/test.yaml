@@ -13,7 +13,8 @@ kind: Pod
     app.kubernetes.io/component: test
   annotations:
     helm.sh/hook: test
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    {{- /* The pod stays after a success too: Helm 3 would delete it before `helm test --logs` reads its log. */}}
+    helm.sh/hook-delete-policy: before-hook-creation
 spec:
   restartPolicy: Never
   {{- include "quorate.clientPod" (dict "root" . "secret" "node" "commands" $commands "endpoints" $service) | trim | nindent 2 }}
