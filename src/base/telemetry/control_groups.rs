@@ -10,7 +10,7 @@ pub type ReadFile<'a> = &'a dyn Fn(&Path) -> Option<String>;
 
 /// Version 1 shows "no limit" as a number close to 2^63.
 const UNLIMITED_BYTES_MIN: u64 = 1 << 62;
-/// A parent with this share of the machine's memory has all its programs, as `kubepods` has. A node must not plan to use that limit.
+/// A parent with this share of the machine's memory may have all its programs, as `kubepods` has.
 const SHARED_PERCENT_MIN: u64 = 70;
 
 /// Reads the files of this machine.
@@ -39,6 +39,14 @@ struct Group {
 enum Version {
     One,
     Two,
+}
+
+/// The lowest limit on memory of all groups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MemoryLimit {
+    pub bytes: u64,
+    /// Only parents have limits, and these are near the memory of the machine. So other programs probably share them.
+    pub is_shared: bool,
 }
 
 /// A group with a limit on processors.
@@ -70,8 +78,8 @@ impl ControlGroups {
         ControlGroups { cpu, cpuacct, memory }
     }
 
-    /// The lowest limit on memory, without those of parents that are near the memory of the machine.
-    pub fn memory_limit_bytes(&self, machine_bytes: Option<u64>, read: ReadFile<'_>) -> Option<u64> {
+    /// `None` if no group has a limit on memory.
+    pub fn memory_limit(&self, machine_bytes: Option<u64>, read: ReadFile<'_>) -> Option<MemoryLimit> {
         let limits_of = |group: &Group| match group.version {
             Version::One => [group.number("memory.limit_in_bytes", read), None],
             // Above `memory.high`, the kernel slows the process down until it is useless.
@@ -81,15 +89,11 @@ impl ControlGroups {
         // With version 1, this includes the parents that are not mounted here.
         let of_hierarchy = own.entry("memory.stat", "hierarchical_memory_limit", read);
 
-        let shared_bytes_min = machine_bytes.map_or(u64::MAX, |bytes| bytes / 100 * SHARED_PERCENT_MIN);
-        let inherited = parents.iter().flat_map(limits_of).chain([of_hierarchy]).flatten();
-        let inherited = inherited.filter(|bytes| *bytes < shared_bytes_min);
-        limits_of(own)
-            .into_iter()
-            .flatten()
-            .chain(inherited)
-            .filter(|bytes| *bytes < UNLIMITED_BYTES_MIN)
-            .min()
+        let own_bytes = lowest_limit(limits_of(own));
+        let bytes = lowest_limit(parents.iter().flat_map(limits_of).chain([of_hierarchy, own_bytes]))?;
+
+        let is_near_machine = machine_bytes.is_some_and(|all| bytes >= all / 100 * SHARED_PERCENT_MIN);
+        Some(MemoryLimit { bytes, is_shared: own_bytes.is_none() && is_near_machine })
     }
 
     /// All limits on processors. Each one has its own use, because other processes share the limit of a parent.
@@ -146,6 +150,10 @@ impl Group {
     }
 }
 
+fn lowest_limit(limits_bytes: impl IntoIterator<Item = Option<u64>>) -> Option<u64> {
+    limits_bytes.into_iter().flatten().filter(|bytes| *bytes < UNLIMITED_BYTES_MIN).min()
+}
+
 /// The groups of a controller. In a container, the mount often begins at the container's own group.
 fn groups(own: &str, mounts: &str, controller: &str) -> Option<Vec<Group>> {
     let (version, name) = own_group(own, controller)?;
@@ -200,7 +208,7 @@ mod tests {
         let groups = ControlGroups::find(&read);
         let processors =
             groups.processor_limits(&read).into_iter().map(|it| (it.processors, it.busy_us.unwrap()));
-        (groups.memory_limit_bytes(Some(1 << 40), &read), processors.collect())
+        (groups.memory_limit(None, &read).map(|limit| limit.bytes), processors.collect())
     }
 
     #[test]
@@ -258,14 +266,20 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_near_the_memory_of_the_machine_counts_only_if_it_is_the_own_one() {
-        let with = |own: u64| {
-            let own = own.to_string();
-            let all = format!("hierarchical_memory_limit {}\n", 1_000_u64 << 30);
-            let mounts = ("/proc/self/mountinfo", "4 0 0:4 /kubepods/c /g ro - cgroup cgroup rw,memory\n");
-            let group = ("/proc/self/cgroup", "4:memory:/kubepods/c\n");
-            limits(&[mounts, group, ("/g/memory.limit_in_bytes", &own), ("/g/memory.stat", &all)]).0
+    fn a_limit_near_the_memory_of_the_machine_counts_and_is_shared_unless_the_group_has_its_own() {
+        let with = |own: &str, parent: &str| {
+            let read = |path: &Path| match path.to_str()? {
+                "/proc/self/mountinfo" => Some(VERSION_2.1.to_owned()),
+                "/proc/self/cgroup" => Some("0::/kubepods/c\n".to_owned()),
+                "/g/kubepods/c/memory.max" => Some(own.to_owned()),
+                "/g/kubepods/memory.max" => Some(parent.to_owned()),
+                _ => None,
+            };
+            ControlGroups::find(&read).memory_limit(Some(1_000), &read).unwrap()
         };
-        assert_eq!([with(u64::MAX), with(1_000 << 30)], [None, Some(1_000 << 30)]);
+        assert_eq!(with("max", "700"), MemoryLimit { bytes: 700, is_shared: true });
+        assert_eq!(with("max", "699"), MemoryLimit { bytes: 699, is_shared: false });
+        assert_eq!(with("900", "max"), MemoryLimit { bytes: 900, is_shared: false });
+        assert_eq!(with("900", "800"), MemoryLimit { bytes: 800, is_shared: false });
     }
 }

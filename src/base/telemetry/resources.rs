@@ -6,8 +6,10 @@ use crate::telemetry::control_groups::{ControlGroups, read_file};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Resources {
-    /// The limit of the container or the systemd unit.
+    /// The limit of the container or the systemd unit, or of a parent group.
     pub memory_limit_bytes: Option<u64>,
+    /// Whether other programs probably share that limit, as all pods of a machine share that of `kubepods`.
+    pub is_limit_shared: bool,
     /// The memory of the machine, which other programs may share; `None` if it is unknown.
     pub machine_bytes: Option<u64>,
     /// At least 1.
@@ -18,17 +20,23 @@ impl Resources {
     /// Asks the operating system.
     pub fn find() -> Resources {
         let machine_bytes = read_file(Path::new("/proc/meminfo")).as_deref().and_then(total_bytes);
+        let limit = ControlGroups::find(&read_file).memory_limit(machine_bytes, &read_file);
         Resources {
-            memory_limit_bytes: ControlGroups::find(&read_file).memory_limit_bytes(machine_bytes, &read_file),
+            memory_limit_bytes: limit.map(|limit| limit.bytes),
+            is_limit_shared: limit.is_some_and(|limit| limit.is_shared),
             machine_bytes,
             cores: std::thread::available_parallelism().map_or(1, usize::from),
         }
     }
 
-    /// The same with a further limit on memory.
+    /// The same with a further limit on memory, which is for this process alone.
     #[must_use]
     pub fn within(self, limit_bytes: Option<u64>) -> Resources {
-        Resources { memory_limit_bytes: self.memory_limit_bytes.into_iter().chain(limit_bytes).min(), ..self }
+        Resources {
+            memory_limit_bytes: self.memory_limit_bytes.into_iter().chain(limit_bytes).min(),
+            is_limit_shared: self.is_limit_shared && limit_bytes.is_none(),
+            ..self
+        }
     }
 
     /// The limit or the memory of the machine, whichever is less.

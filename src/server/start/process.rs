@@ -92,7 +92,7 @@ pub(super) fn exit_on_failure() -> Fail {
 /// Logs the sizes, and warns if they do not fit.
 fn choose_sizes(options: &Options, resources: Resources) -> Sizes {
     let sizes = sizes::plan(options, resources);
-    let Resources { memory_limit_bytes: limit_bytes, machine_bytes, cores } = resources;
+    let Resources { memory_limit_bytes: limit_bytes, machine_bytes, cores, .. } = resources;
     info!(
         limit_bytes,
         machine_bytes,

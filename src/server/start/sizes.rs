@@ -15,7 +15,7 @@ const MIB: u64 = 1024 * 1024;
 const FIXED_BYTES: u64 = 160 * MIB;
 /// A cache with its default size gets this fraction of the limit; that of the log only up to its usual size.
 const CACHE_DIVISOR: u64 = 16;
-/// Without a limit, the machine may be shared. Then the engine's cache gets this fraction of it, within the two sizes below.
+/// Without a limit of its own, the node may share its memory. Then the engine's cache gets this fraction of it, within the two sizes below.
 const SHARED_CACHE_DIVISOR: u64 = 32;
 const SHARED_CACHE_BYTES_MIN: u64 = 64 * MIB;
 const SHARED_CACHE_BYTES_MAX: u64 = 1_024 * MIB;
@@ -130,10 +130,15 @@ fn requests_max(options: &Options) -> usize {
 
 fn default_cache_bytes(resources: Resources) -> u64 {
     let memory_bytes = resources.memory_bytes().unwrap_or(0);
-    if resources.memory_limit_bytes.is_some() {
-        return whole_mebibytes(memory_bytes / CACHE_DIVISOR);
+    let within_limit = whole_mebibytes(memory_bytes / CACHE_DIVISOR);
+    let shared = whole_mebibytes(memory_bytes / SHARED_CACHE_DIVISOR)
+        .clamp(SHARED_CACHE_BYTES_MIN, SHARED_CACHE_BYTES_MAX);
+
+    match resources.memory_limit_bytes {
+        None => shared,
+        Some(_) if resources.is_limit_shared => shared.min(within_limit),
+        Some(_) => within_limit,
     }
-    whole_mebibytes(memory_bytes / SHARED_CACHE_DIVISOR).clamp(SHARED_CACHE_BYTES_MIN, SHARED_CACHE_BYTES_MAX)
 }
 
 fn whole_mebibytes(bytes: u64) -> u64 {
@@ -146,8 +151,12 @@ mod tests {
 
     use super::*;
 
-    const MACHINE: Resources =
-        Resources { memory_limit_bytes: None, machine_bytes: Some(16 << 30), cores: 2 };
+    const MACHINE: Resources = Resources {
+        memory_limit_bytes: None,
+        is_limit_shared: false,
+        machine_bytes: Some(16 << 30),
+        cores: 2,
+    };
 
     fn within(options: &Options, limit_mib: u64) -> Sizes {
         plan(options, Resources { memory_limit_bytes: Some(limit_mib * MIB), ..MACHINE })
@@ -184,6 +193,19 @@ mod tests {
             plan(&Options::default(), Resources { machine_bytes, ..MACHINE }).cache_bytes / MIB
         };
         assert_eq!([None, Some(1 << 30), Some(16 << 30), Some(1 << 40)].map(cache_mib), [64, 64, 512, 1_024]);
+    }
+
+    #[test]
+    fn a_shared_limit_bounds_the_budgets_and_does_not_raise_the_cache() {
+        let options = Options::default();
+        let shared = |limit_mib: u64| Resources {
+            memory_limit_bytes: Some(limit_mib * MIB),
+            is_limit_shared: true,
+            ..MACHINE
+        };
+        assert_eq!(plan(&options, shared(768)), within(&options, 768));
+        assert_eq!(plan(&options, shared(16_384)).cache_bytes / MIB, 512);
+        assert_eq!(plan(&options, shared(16_384).within(Some(4_096 * MIB))), within(&options, 4_096));
     }
 
     #[test]
