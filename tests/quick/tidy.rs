@@ -91,6 +91,9 @@ const VALUES: &[&str] =
 /// The only file that parses durations. Others may format them.
 const DURATION_HOME: &str = "src/base/types/duration.rs";
 
+/// The fields that the log adds to a JSON line, beside those of the event.
+const LOG_LINE_FIELDS: &[&str] = &["timestamp", "level", "message", "target", "span", "spans"];
+
 const UNSAFE_HOMES: &[&str] =
     &["src/storage/engine/sled.rs", "src/cli/allocator.rs", "src/cli/host_names.rs"];
 
@@ -140,6 +143,7 @@ fn complaints(sources: &[Source]) -> Vec<String> {
         }
         code.names_libraries_in_one_place(&mut found);
         code.parses_no_durations(&mut found);
+        code.logs_each_field_once(&mut found);
         if doc_of(&source.text).contains("Pure") {
             code.without_tests().is_pure(&mut found);
         }
@@ -338,6 +342,25 @@ impl<'a> Code<'a> {
         }
     }
 
+    fn logs_each_field_once(&self, found: &mut Vec<String>) {
+        for (index, word) in self.words.iter().enumerate() {
+            let is_level = ["error", "warn", "info", "debug", "trace"].contains(&word.text.as_str());
+            if !is_level || self.at(index, 1) != "!" || self.at(index, 2) != "(" {
+                continue;
+            }
+
+            let fields = event_fields(&self.words[index + 3..]);
+            for (position, field) in fields.iter().enumerate() {
+                if LOG_LINE_FIELDS.contains(&field.as_str()) || fields[..position].contains(field) {
+                    found.push(format!(
+                        "{}: the log line has `{field}` twice; rename this field",
+                        self.location(word)
+                    ));
+                }
+            }
+        }
+    }
+
     fn unfinished(&self, found: &mut Vec<String>) {
         for (index, word) in self.words.iter().enumerate() {
             let unfinished = ["todo", "unimplemented"].contains(&word.text.as_str());
@@ -356,6 +379,25 @@ impl<'a> Code<'a> {
             .map(|(_, word)| self.location(word))
             .collect()
     }
+}
+
+/// The names of the fields of a log event. `words` begins with the first argument of its macro.
+fn event_fields(words: &[Word]) -> Vec<String> {
+    let mut arguments = vec![String::new()];
+    let mut depth = 0;
+    for word in words {
+        match word.text.as_str() {
+            ")" if depth == 0 => break,
+            "," if depth == 0 => arguments.push(String::new()),
+            "(" | "[" | "{" => depth += 1,
+            ")" | "]" | "}" => depth -= 1,
+            text => arguments.last_mut().unwrap().push_str(text),
+        }
+    }
+
+    // The message is a literal, so it has no words. Its own arguments follow it.
+    let fields = arguments.iter().take_while(|argument| !argument.is_empty());
+    fields.map(|field| field.split('=').next().unwrap().trim_start_matches(['%', '?']).to_owned()).collect()
 }
 
 fn lies_in(path: &str, home_path: &str) -> bool {
@@ -491,6 +533,14 @@ mod bad_sources {
             "must stand once",
         );
         refused("src/high.rs", "#![allow(unsafe_code)]", "belongs only in");
+    }
+
+    #[test]
+    fn a_log_line_has_each_field_once() {
+        refused("src/high.rs", r#"fn f() { info!(level, "raised"); }"#, "`level` twice");
+        refused("src/high.rs", r#"fn f() { warn!(a = f(b, c), %target, "moved"); }"#, "`target` twice");
+        refused("src/high.rs", r#"fn f() { debug!(?shard, shard = 7, "split"); }"#, "`shard` twice");
+        accepted("src/high.rs", r#"fn f() { info!(target: "audit", new = f(a, level), "is {}", level); }"#);
     }
 
     #[test]

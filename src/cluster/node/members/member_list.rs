@@ -181,7 +181,7 @@ impl Members {
         }
         self.saved_feature_level.write(|| vec![level]).await?;
         self.feature_level.fetch_max(level, Ordering::Relaxed);
-        info!(level, "all nodes support a higher feature level");
+        info!(feature_level = level, "all nodes support a higher feature level");
         Ok(())
     }
 
