@@ -6,6 +6,7 @@ use quorate::client::kv::{Outcome, WriteOptions};
 use quorate::client::{Admin, Kv};
 use quorate::env::clock::Clock;
 use quorate::env::rng::Randomness;
+use quorate::node::changes::merge::MergePlan;
 use quorate::types::overview::Arrangement;
 use quorate::types::read_replicas::{self, ReadReplicas};
 use quorate::types::request::{Mutation, ReadKind, Write, WriteKind};
@@ -22,6 +23,7 @@ use crate::simulation::net::CLIENTS;
 use crate::time_limits::{FAILOVER_MAX, NODES, PATIENCE, clients, kill, let_lead, wait};
 
 const READ_NODE: NodeId = NodeId(4);
+const BOUND: Duration = Duration::from_secs(10);
 
 /// Runs a test with three nodes for voters, and further ones with the label for read replicas.
 fn simulated_with_read_nodes(count: u64, test: impl AsyncFnOnce(&mut Cluster)) {
@@ -124,6 +126,49 @@ fn a_read_replica_becomes_fresh_after_the_leader_has_answered_its_first_read() {
         let (found, _) = get().await.expect("the read replica has not asked the leader in the background");
         assert_eq!(found.unwrap().value, "1");
     });
+}
+
+#[test]
+fn both_halves_of_a_read_replica_stay_fresh_after_a_split() {
+    simulated_with_read_nodes(1, async |cluster| {
+        let (kv, admin) = clients(cluster, &add_read_replicas(cluster).await);
+        kv.put("z".into(), "1".into(), WriteOptions::default()).await.unwrap();
+        read_with_bound(cluster, "z").await;
+
+        let shard = leader_of(cluster, "a").1.reader().descriptor().id;
+        admin.split_shard(shard, "m".into(), None).await.unwrap();
+        sleep(2 * BOUND).await;
+
+        NODES.iter().for_each(|voter| kill(cluster, *voter));
+        read_with_bound(cluster, "a").await;
+        read_with_bound(cluster, "z").await;
+    });
+}
+
+#[test]
+fn a_read_replica_stays_fresh_for_the_readers_of_an_absorbed_shard() {
+    simulated_with_read_nodes(1, async |cluster| {
+        let (_, admin) = clients(cluster, &add_read_replicas(cluster).await);
+        let shard_of = |key| leader_of(cluster, key).1.reader().descriptor();
+        admin.split_shard(shard_of("a").id, "m".into(), None).await.unwrap();
+        sleep(SETTLED).await;
+        read_with_bound(cluster, "z").await;
+
+        let [left, right] = ["a", "z"].map(shard_of);
+        let plan =
+            MergePlan { left: left.id, left_epoch: left.epoch, right: right.id, right_epoch: right.epoch };
+        cluster.opened(leader_of(cluster, "a").0).unwrap().merges.merge(plan).await.unwrap();
+        sleep(2 * BOUND).await;
+
+        NODES.iter().for_each(|voter| kill(cluster, *voter));
+        read_with_bound(cluster, "z").await;
+    });
+}
+
+async fn read_with_bound(cluster: &Cluster, key: &'static str) {
+    let request = KeyRequest::get(Get { key: key.into(), read: ReadKind::MaxStaleness(BOUND) });
+    let node = cluster.net.channel(CLIENTS).node(READ_NODE);
+    node.ask(Call { request, deadline: PATIENCE, forwarded: false, cluster: None }).await.expect(key);
 }
 
 /// The client library would follow a refusal to the leader by itself, so the requests go directly to the node.

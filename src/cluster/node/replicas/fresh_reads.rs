@@ -33,7 +33,7 @@ impl Replica {
     /// Returns when the replica has every write that was acknowledged `bound` ago. Cancel-safe.
     pub(super) async fn wait_fresh(&self, bound: Duration) -> Result<()> {
         if self.is_read_replica() && bound >= 4 * AGE_CHECK {
-            self.record_wanted(bound);
+            self.record_wanted(Wanted { bound, last_read: Instant::now() });
         }
         match self.age().filter(|age| *age <= bound) {
             None => return self.confirm().await,
@@ -66,6 +66,15 @@ impl Replica {
         }
     }
 
+    /// Stays fresh for the recent readers of a replica whose keys this one gets. It does not inherit the age, which says nothing
+    /// about the writes of another group.
+    pub(super) fn inherit_readers(&self, former: &Replica) {
+        let wanted = former.confirmed().wanted;
+        if let Some(wanted) = wanted {
+            self.record_wanted(wanted);
+        }
+    }
+
     /// Whether this is a follower that has not applied the position of an earlier read yet.
     pub fn is_lagging(&self) -> bool {
         self.confirmed().overdue.is_some_and(|overdue| !self.has_applied(overdue)) && !self.leads()
@@ -84,10 +93,10 @@ impl Replica {
         })
     }
 
-    fn record_wanted(&self, bound: Duration) {
+    fn record_wanted(&self, wanted: Wanted) {
         let mut confirmed = self.confirmed();
-        let bound = confirmed.wanted.map_or(bound, |wanted| wanted.bound.min(bound));
-        if confirmed.wanted.replace(Wanted { bound, last_read: Instant::now() }).is_none() {
+        let wanted = confirmed.wanted.map_or(wanted, |earlier| earlier.combined_with(wanted));
+        if confirmed.wanted.replace(wanted).is_none() {
             self.freshness().first_reader.notify_one();
         }
     }

@@ -32,3 +32,9 @@ pub(super) struct Wanted {
     pub(super) bound: Duration,
     pub(super) last_read: Instant,
 }
+
+impl Wanted {
+    pub(super) fn combined_with(self, other: Wanted) -> Wanted {
+        Wanted { bound: self.bound.min(other.bound), last_read: self.last_read.max(other.last_read) }
+    }
+}

@@ -20,7 +20,7 @@ use tracing::info;
 
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::{offload, send_blocking};
-use quorate_base::types::ReplicaId;
+use quorate_base::types::{ReplicaId, ShardId};
 use quorate_storage::machine::{MachineError, Prerequisite};
 use quorate_storage::shard::{self, ShardMachine};
 
@@ -74,11 +74,24 @@ impl MergePreparer {
             return Err(MachineError(format!("no replica on this node can provide {need}")));
         };
         info!(%replica, shard = %need.shard, position = %need.position, "preparing replica to be absorbed");
+        self.pass_readers_to_the_left(need.shard);
+
         let stopped_replica = match self.stop_replica(replica).await {
             Some(stopped_replica) => stopped_replica,
             None => self.open_stopped(replica).await?,
         };
         stopped_replica.replay(need.position).await
+    }
+
+    /// Keeps the keys of a read replica fresh after its left neighbour has absorbed them.
+    fn pass_readers_to_the_left(&self, absorbed: ShardId) {
+        let Ok(right) = self.stores.registry.shard(absorbed) else { return };
+        let border = Some(right.reader().descriptor().range.start);
+
+        let replicas = self.stores.registry.shards();
+        if let Some(left) = replicas.iter().find(|left| left.reader().row().descriptor.range.end == border) {
+            left.inherit_readers(&right);
+        }
     }
 
     /// Ends the replica's group. Returns `None` if the group was not running.

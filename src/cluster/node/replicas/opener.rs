@@ -411,6 +411,12 @@ impl Opener {
         let turns = Arc::clone(&self.catch_up_turns);
         let replica =
             Replica::start(group.clone(), reader, clock, channel, self.disk_reads.clone(), turns, tasks);
+        if let Some(split_origin) = &row.split_origin
+            && let Ok(parent) = self.stores.registry.shard(split_origin.parent)
+        {
+            replica.inherit_readers(&parent);
+        }
+
         self.stores.registry.add_shard(row.descriptor.id, replica);
         match &row.split_origin {
             Some(split_origin) if self.leads(split_origin) => Ok(group.elect().await?),
