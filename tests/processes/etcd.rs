@@ -4,7 +4,7 @@
 
 use crate::support;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -348,7 +348,8 @@ async fn a_client_renews_15_000_leases_at_once_at_each_node_with_little_memory()
 
         let mut body = response.await.unwrap().into_body();
         let mut unread = BytesMut::new();
-        for id in ids() {
+        let mut answers = BTreeMap::<i64, usize>::new();
+        for _ in 0..RENEWALS {
             while unread.len() < 5 || unread.len() < 5 + usize::from(unread[4]) {
                 let part = body.data().await.expect("the stream continues").unwrap();
                 body.flow_control().release_capacity(part.len()).unwrap();
@@ -356,8 +357,10 @@ async fn a_client_renews_15_000_leases_at_once_at_each_node_with_little_memory()
             }
             let message = unread.split_to(5 + usize::from(unread[4]));
             let renewed = LeaseKeepAliveResponse::decode(&message[5..]).unwrap();
-            assert_eq!((renewed.id, renewed.ttl), (id, 600 + id));
+            assert_eq!(renewed.ttl, 600 + renewed.id);
+            *answers.entry(renewed.id).or_default() += 1;
         }
+        assert_eq!(answers.into_values().collect::<Vec<_>>(), [RENEWALS / LEASES as usize; LEASES as usize]);
     }
 }
 

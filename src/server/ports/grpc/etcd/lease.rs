@@ -19,12 +19,10 @@ use quorate_base::types::caller::Caller;
 use quorate_base::types::rights::KeyAccess;
 
 use crate::ports::endpoint::{caller_of, deadline_of};
-use crate::ports::grpc::etcd::{EtcdService, in_open_stream};
+use crate::ports::grpc::etcd::{EtcdService, in_open_stream, renewals};
 
 /// Renewals of one keyspace that a node works on at once, so that they fit into the queue of its writer. Further ones wait.
 pub(super) const RENEWALS_MAX: usize = 512;
-/// Renewals of one stream that are read and not answered. They share their rounds to a majority.
-const STREAM_RENEWALS_MAX: usize = 128;
 
 #[async_trait]
 impl Lease for EtcdService {
@@ -57,10 +55,10 @@ impl Lease for EtcdService {
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let (service, caller) = (self.clone(), caller_of(&request));
         self.check(&caller, || [Need::AnyKey(KeyAccess::Write)])?;
-        let renewals =
-            request.into_inner().map(move |renewal| service.clone().start_renewal(caller.clone(), renewal));
-        let renewals = renewals.buffered(STREAM_RENEWALS_MAX);
-        Ok(Response::new(self.until_stopped(renewals)))
+
+        let start = move |renewal| service.clone().start_renewal(caller.clone(), renewal).boxed();
+        let answers = renewals::answer(request.into_inner().boxed(), self.waiting_leases.clone(), start);
+        Ok(Response::new(self.until_stopped(answers)))
     }
 
     async fn lease_time_to_live(
@@ -88,10 +86,9 @@ impl EtcdService {
     fn start_renewal(
         self,
         caller: Caller,
-        renewal: Result<LeaseKeepAliveRequest, Status>,
+        renewal: LeaseKeepAliveRequest,
     ) -> impl Future<Output = Result<LeaseKeepAliveResponse, Status>> {
         let task = AbortOnDropHandle::new(spawn(async move {
-            let renewal = renewal?;
             let _permit = self.renewals.acquire().await;
             // Boxed, so that a waiting renewal is small.
             Box::pin(self.renew(&caller, renewal)).await

@@ -3,6 +3,7 @@
 mod auth;
 mod cluster;
 mod kv;
+mod renewals;
 mod lease;
 mod maintenance;
 mod watch;
@@ -123,6 +124,7 @@ impl Services {
             api,
             closing: self.closing.clone(),
             renewals: Arc::new(Semaphore::new(lease::RENEWALS_MAX)),
+            waiting_leases: Arc::new(Semaphore::new(renewals::WAITING_LEASES_MAX)),
         };
         let (calls, budget) = (Calls::default(), &self.budget);
         let kv = KvServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
@@ -151,6 +153,8 @@ pub(super) struct EtcdService {
     closing: CancellationToken,
     /// The renewals of leases in progress.
     renewals: Arc<Semaphore>,
+    /// The leases whose renewals are read and not started.
+    waiting_leases: Arc<Semaphore>,
 }
 
 impl EtcdService {
