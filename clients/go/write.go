@@ -64,6 +64,7 @@ func (c *Client) Add(ctx context.Context, key string, amount int64, opts ...Opti
 // With [IfValue], such as the name of an owner, a key with another value counts as absent.
 //
 // It is a transaction, which gives the key a new version, and has the errors of [Client.Transact].
+// It reads, sends and stores the whole value again, so keep that small.
 func (c *Client) Renew(ctx context.Context, key string, opts ...Option) (bool, error) {
 	o, err := parseOptions("Renew", key, optionTTL|optionIfValue, opts)
 	for _, required := range o.conditions {

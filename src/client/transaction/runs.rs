@@ -102,6 +102,8 @@ impl Kv {
 
     /// Starts the time to live of a key again, and keeps its value: as for a session that is in use. Without `ttl`, it is
     /// the one with which the key was stored. Returns whether the key existed. A key that has expired stays absent.
+    ///
+    /// It reads, sends and stores the whole value again, so keep that small.
     pub async fn renew(&self, key: Key, ttl: Option<Ttl>) -> Result<bool> {
         self.renew_value(key, None, ttl).await
     }

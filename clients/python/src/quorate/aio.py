@@ -280,6 +280,7 @@ class Client(BaseClient[Driver]):
 
         Without `ttl`, the key keeps the one with which it was stored. If it has none, nothing is changed.
         With `if_value`, such as the name of an owner, a key with another value counts as absent.
+        It reads, sends and stores the whole value again, so keep that small.
         """
         return cast(bool, await self._driver.run(transactions.renew(self._keys, key, ttl, if_value)))
 
