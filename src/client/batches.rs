@@ -1,9 +1,11 @@
 //! Decides which puts share a write, and which write may be sent now. Pure.
 //!
 //! Puts of one shard share a write. They gather while the shard has several writes in progress, so writes to busy shards
-//! grow larger, and no timer is needed.
+//! grow larger, and no timer is needed. A write has only the last waiting value of a key, so repeated keys need no further
+//! writes.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::mem;
 
 use quorate_base::types::request::Operation;
 use quorate_base::types::{Key, KeyRange, Ttl, Value};
@@ -12,6 +14,8 @@ use quorate_base::types::{Key, KeyRange, Ttl, Value};
 const BATCH_ENTRIES_MAX: usize = 256;
 /// A batch with this many bytes takes no further entry.
 const BATCH_BYTES_MAX: u64 = 256 * 1024;
+/// A larger value of a repeated key joins a batch up to this size. Full: it waits for the next write.
+const REPLACED_BATCH_BYTES_MAX: u64 = 2 * BATCH_BYTES_MAX;
 /// Concurrent writes. Full: entries wait in batches.
 const WRITES_MAX: usize = 64;
 /// Concurrent writes to one shard: some are in transit while the shard applies others. [`Batches::start_full`] exceeds it.
@@ -44,8 +48,10 @@ impl Entry {
 /// The entries of one write.
 #[derive(Debug)]
 pub struct Batch {
-    /// At least one, in the order of the input.
+    /// The entries to send: at least one, with different keys, in the order of the input.
     pub entries: Vec<Entry>,
+    /// Earlier entries of the same keys. They are not sent, and share the outcome of the write.
+    replaced: Vec<Entry>,
     /// The range of the shard that has all the keys; `None` if the shard is unknown: then there is one entry.
     range: Option<KeyRange>,
     /// Bytes up to which it takes further entries.
@@ -53,6 +59,12 @@ pub struct Batch {
 }
 
 impl Batch {
+    /// The entries of the input that the write stands for, in no particular order. This includes those that a later entry of
+    /// their key has replaced, so counts and positions in the input come from here.
+    pub fn covered(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().chain(&self.replaced)
+    }
+
     fn is_full(&self) -> bool {
         self.room_bytes == 0 || self.entries.len() >= BATCH_ENTRIES_MAX
     }
@@ -62,8 +74,16 @@ impl Batch {
     }
 }
 
-/// The entries that wait or are being written. A key is in at most one batch, so entries with the same key are written in
-/// the order of the input.
+/// A key that is in a batch.
+#[derive(Debug)]
+struct BusyKey {
+    /// The number of its first entry in that batch.
+    first: u64,
+    /// Its later entries, in the order of the input.
+    repeats: VecDeque<Entry>,
+}
+
+/// The entries that wait or are being written. A key is in at most one batch, so no entry overwrites a later one.
 ///
 /// The argument `shard_of` returns the range of the shard that contains a key, if it is known.
 #[derive(Debug, Default)]
@@ -73,17 +93,16 @@ pub struct Batches {
     writes: usize,
     /// Number of concurrent writes of each shard, by its first key.
     writes_of: BTreeMap<Key, usize>,
-    /// The keys of all batches, with the numbers of their entries.
-    busy: HashMap<Key, u64>,
+    busy: HashMap<Key, BusyKey>,
+    /// The entries of all batches, and the repeats.
+    busy_entries: usize,
     busy_bytes: u64,
-    /// The entry that waits because its key is busy. The input waits until it is in a batch.
-    postponed: Option<Entry>,
 }
 
 impl Batches {
     /// Whether an entry may be added, if the batches may have `entries_max` together.
     pub fn has_room(&self, entries_max: usize) -> bool {
-        self.postponed.is_none() && self.busy.len() < entries_max && self.busy_bytes < BUSY_BYTES_MAX
+        self.busy_entries < entries_max && self.busy_bytes < BUSY_BYTES_MAX
     }
 
     /// Whether the newest batch waits and has an unknown shard. Entries that are added later may find it known.
@@ -91,21 +110,37 @@ impl Batches {
         self.waiting.last().is_some_and(|batch| batch.range.is_none())
     }
 
-    /// Adds an entry to a batch of its shard, or postpones it if its key is busy. There must be room.
+    /// Adds an entry to a batch of its shard, or to the repeats of its key. There must be room.
     pub fn add(&mut self, entry: Entry, shard_of: impl FnOnce(&[u8]) -> Option<KeyRange>) {
-        assert!(self.postponed.is_none(), "entry {} would overtake a postponed one", entry.number);
-        if self.busy.contains_key(&entry.key) {
-            self.postponed = Some(entry);
-            return;
-        }
-        self.busy.insert(entry.key.clone(), entry.number);
+        self.busy_entries += 1;
         self.busy_bytes += entry.bytes;
+
+        match self.busy.get_mut(&entry.key) {
+            Some(busy) => busy.repeats.push_back(entry),
+            None => self.add_to_batch(entry, VecDeque::new(), shard_of),
+        }
+    }
+
+    fn add_to_batch(
+        &mut self,
+        entry: Entry,
+        repeats: VecDeque<Entry>,
+        shard_of: impl FnOnce(&[u8]) -> Option<KeyRange>,
+    ) {
+        self.busy.insert(entry.key.clone(), BusyKey { first: entry.number, repeats });
+
         let index = self.waiting.iter().position(|batch| batch.may_take(&entry.key));
         let index = index.unwrap_or(self.waiting.len());
         if index == self.waiting.len() {
             let range = shard_of(&entry.key);
-            self.waiting.push(Batch { entries: Vec::new(), range, room_bytes: BATCH_BYTES_MAX });
+            self.waiting.push(Batch {
+                entries: Vec::new(),
+                replaced: Vec::new(),
+                range,
+                room_bytes: BATCH_BYTES_MAX,
+            });
         }
+
         let batch = &mut self.waiting[index];
         batch.room_bytes = batch.room_bytes.saturating_sub(entry.bytes);
         batch.entries.push(entry);
@@ -129,7 +164,10 @@ impl Batches {
         if self.writes >= WRITES_MAX {
             return None;
         }
-        let batch = self.waiting.remove(index);
+
+        let mut batch = self.waiting.remove(index);
+        self.take_repeats(&mut batch);
+
         self.writes += 1;
         if let Some(range) = &batch.range {
             *self.writes_of.entry(range.start.clone()).or_default() += 1;
@@ -137,15 +175,38 @@ impl Batches {
         Some(batch)
     }
 
+    /// Replaces each entry by the last one of its key.
+    fn take_repeats(&mut self, batch: &mut Batch) {
+        let mut bytes: u64 = batch.entries.iter().map(|entry| entry.bytes).sum();
+        let bytes_max = bytes.max(REPLACED_BATCH_BYTES_MAX);
+
+        for entry in &mut batch.entries {
+            let busy = self.busy.get_mut(&entry.key).expect("the keys of a batch are busy");
+            let Some(last) = busy.repeats.pop_back_if(|last| bytes - entry.bytes + last.bytes <= bytes_max)
+            else {
+                continue;
+            };
+
+            bytes = bytes - entry.bytes + last.bytes;
+            batch.replaced.push(mem::replace(entry, last));
+            batch.replaced.extend(busy.repeats.drain(..));
+        }
+        batch.entries.sort_by_key(|entry| entry.number);
+    }
+
     /// Ends a write and releases its keys. If it may still be applied, starting another write can break the order of a key.
-    pub fn finish(&mut self, batch: &Batch, shard_of: impl FnOnce(&[u8]) -> Option<KeyRange>) {
+    pub fn finish(&mut self, batch: &Batch, shard_of: impl Fn(&[u8]) -> Option<KeyRange>) {
         self.count_ended_write(batch);
-        for entry in &batch.entries {
-            self.busy.remove(&entry.key);
+        for entry in batch.covered() {
+            self.busy_entries -= 1;
             self.busy_bytes -= entry.bytes;
         }
-        if let Some(entry) = self.postponed.take() {
-            self.add(entry, shard_of);
+
+        for entry in &batch.entries {
+            let mut busy = self.busy.remove(&entry.key).expect("the keys of a batch are busy");
+            if let Some(next) = busy.repeats.pop_front() {
+                self.add_to_batch(next, busy.repeats, &shard_of);
+            }
         }
     }
 
@@ -154,10 +215,13 @@ impl Batches {
     pub fn divide(&mut self, batch: Batch) {
         assert!(batch.entries.len() > 1, "a batch of one entry cannot be divided");
         self.count_ended_write(&batch);
-        let Batch { entries: mut first, range, .. } = batch;
+
+        let Batch { entries: mut first, replaced, range, .. } = batch;
         let second = first.split_off(first.len() / 2);
         for entries in [second, first] {
-            self.waiting.insert(0, Batch { entries, range: range.clone(), room_bytes: 0 });
+            let keys: HashSet<&[u8]> = entries.iter().map(|entry| &entry.key[..]).collect();
+            let replaced = replaced.iter().filter(|entry| keys.contains(&entry.key[..])).cloned().collect();
+            self.waiting.insert(0, Batch { entries, replaced, range: range.clone(), room_bytes: 0 });
         }
     }
 
@@ -167,14 +231,15 @@ impl Batches {
         self.waiting.push(batch);
     }
 
-    /// The lowest number of an entry in a batch, whether that waits or is being written.
+    /// The lowest number of an entry that waits or is being written.
     pub fn first_busy(&self) -> Option<u64> {
-        self.busy.values().min().copied()
+        self.busy.values().map(|busy| busy.first).min()
     }
 
     /// The entries that wait, in no particular order.
     pub fn unsent(&self) -> impl Iterator<Item = &Entry> {
-        self.waiting.iter().flat_map(|batch| &batch.entries).chain(&self.postponed)
+        let repeats = self.busy.values().flat_map(|busy| &busy.repeats);
+        self.waiting.iter().flat_map(Batch::covered).chain(repeats)
     }
 
     fn writes_to(&self, batch: &Batch) -> usize {
@@ -259,20 +324,64 @@ mod tests {
         assert_eq!(shown(&full), "e | f");
     }
 
+    fn add_numbered(batches: &mut Batches, keys: &str, first: u64) {
+        for (number, key) in (first..).zip(keys.split(' ')) {
+            let key = Key::copy_from_slice(key.as_bytes());
+            batches.add(Entry { number, bytes: 1, key, value: Value::new(), ttl: None }, shard_of);
+        }
+    }
+
+    fn numbers<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> Vec<u64> {
+        let mut numbers: Vec<u64> = entries.into_iter().map(|entry| entry.number).collect();
+        numbers.sort_unstable();
+        numbers
+    }
+
     #[test]
-    fn a_repeated_key_waits_until_no_batch_has_it() {
+    fn a_write_sends_the_last_entry_of_a_key_and_covers_the_earlier_ones() {
         let mut batches = Batches::default();
-        add(&mut batches, "a b c a", 1);
-        assert!(!batches.has_room(usize::MAX));
-        let refused = batches.start().unwrap();
-        batches.divide(refused);
-        let started = start_all(&mut batches);
-        assert_eq!(shown(&started), "a | b c");
-        batches.finish(&started[1], shard_of);
-        assert_eq!(shown(&start_all(&mut batches)), "");
-        batches.finish(&started[0], shard_of);
-        assert_eq!(shown(&start_all(&mut batches)), "a");
-        assert!(batches.has_room(2) && !batches.has_room(1));
+        add_numbered(&mut batches, "a a b c a", 1);
+        assert!(batches.has_room(6) && !batches.has_room(5));
+
+        let batch = batches.start().unwrap();
+        assert_eq!(numbers(&batch.entries), [3, 4, 5]);
+        assert_eq!(numbers(batch.covered()), [1, 2, 3, 4, 5]);
+        assert_eq!(batches.first_busy(), Some(1));
+
+        batches.divide(batch);
+        let halves = start_all(&mut batches);
+        assert_eq!(shown(&halves), "b | c a");
+        assert_eq!(numbers(halves[0].covered()), [3]);
+        assert_eq!(numbers(halves[1].covered()), [1, 2, 4, 5]);
+
+        halves.iter().for_each(|half| batches.finish(half, shard_of));
+        assert!(batches.has_room(1));
+    }
+
+    #[test]
+    fn repeats_wait_for_the_write_of_their_key_and_delay_no_other_key() {
+        let mut batches = Batches::default();
+        add_numbered(&mut batches, "a", 1);
+        let first = batches.start().unwrap();
+        add_numbered(&mut batches, "a a b", 2);
+        assert_eq!(shown(&start_all(&mut batches)), "b");
+        assert_eq!(numbers(batches.unsent()), [2, 3]);
+
+        batches.finish(&first, shard_of);
+        assert_eq!(batches.first_busy(), Some(2));
+        assert_eq!(numbers(&batches.start().unwrap().entries), [3]);
+    }
+
+    #[test]
+    fn a_repeat_that_would_make_a_write_too_large_waits_for_the_next_one() {
+        let mut batches = Batches::default();
+        add(&mut batches, "a b", 1);
+        add(&mut batches, "a b", BATCH_BYTES_MAX + 1);
+
+        let batch = batches.start().unwrap();
+        assert_eq!(batch.covered().count(), 3);
+        batches.finish(&batch, shard_of);
+        assert_eq!(shown(&start_all(&mut batches)), "b");
     }
 
     #[test]

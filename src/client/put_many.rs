@@ -30,7 +30,7 @@ const FAILED_MAX: usize = 1_000;
 pub struct PutManyError {
     /// Number of pairs that were taken from the iterator.
     pub taken: u64,
-    /// Number of stored pairs.
+    /// Number of stored pairs, including those that a later pair of their key has replaced in the same write.
     pub stored: u64,
     /// The pairs that cannot be stored, in the order of the iterator.
     pub failed: Vec<FailedPair>,
@@ -61,7 +61,7 @@ pub struct FailedPair {
 pub struct UnknownWrite {
     /// The value for [`WriteOptions::id`](crate::kv::WriteOptions::id). `None` only after [`Error::Internal`].
     pub id: Option<RequestId>,
-    /// One put for each pair. Their order must not be changed.
+    /// One put for each key, with its last value. Their order must not be changed.
     pub operations: Vec<Operation>,
     /// Why the outcome is unknown.
     pub error: Error,
@@ -70,7 +70,7 @@ pub struct UnknownWrite {
 impl fmt::Display for PutManyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (failed, remaining) = (self.failed.len(), self.remaining.len());
-        let unknown: usize = self.unknown.iter().map(|write| write.operations.len()).sum();
+        let unknown = self.taken.saturating_sub(self.stored + (failed + remaining) as u64);
         write!(f, "not all pairs were stored ({} stored, {failed} failed, ", self.stored)?;
         write!(f, "{unknown} unknown, {remaining} remaining)")?;
         match (&self.stopped, self.failed.first()) {
@@ -138,7 +138,7 @@ impl PutMany {
         &mut self,
         batch: Batch,
         result: Result<()>,
-        shard_of: impl FnOnce(&[u8]) -> Option<KeyRange>,
+        shard_of: impl Fn(&[u8]) -> Option<KeyRange>,
     ) {
         let has_progressed = self.stored_before.remove(&batch.entries[0].number) < Some(self.report.stored);
         // The writes of this call compete for the limit of its user.
@@ -152,8 +152,8 @@ impl PutMany {
         }
         self.batches.finish(&batch, shard_of);
         match result {
-            Ok(()) => self.report.stored += batch.entries.len() as u64,
-            Err(error) => self.note_error(batch.entries, error),
+            Ok(()) => self.report.stored += batch.covered().count() as u64,
+            Err(error) => self.note_error(&batch, error),
         }
     }
 
@@ -185,19 +185,21 @@ impl PutMany {
         entry.key.slice(self.keyspace.as_ref().map_or(0, Keyspace::overhead)..)
     }
 
-    fn note_error(&mut self, entries: Vec<Entry>, error: Error) {
+    fn note_error(&mut self, batch: &Batch, error: Error) {
         if is_caused_by_a_pair(&error) {
-            let key = self.user_key(&entries[0]);
-            self.fail(FailedPair { index: entries[0].number, key, error });
+            for entry in batch.covered() {
+                let key = self.user_key(entry);
+                self.fail(FailedPair { index: entry.number, key, error: error.clone() });
+            }
             return;
         }
         self.stop(&error);
         if retry::may_have_happened(&error) {
             let put = |entry: &Entry| Operation::put(self.user_key(entry), entry.value.clone(), entry.ttl);
-            let operations = entries.iter().map(put).collect();
+            let operations = batch.entries.iter().map(put).collect();
             self.report.unknown.push(UnknownWrite { id: id_in(&error), operations, error });
         } else {
-            self.refused.extend(entries);
+            self.refused.extend(batch.covered().cloned());
         }
     }
 
@@ -287,6 +289,30 @@ mod tests {
         call.finish(again, Err(overloaded.clone()), |_| None);
         let report = call.into_result().unwrap_err();
         assert_eq!((report.stored, report.remaining.len(), report.stopped), (1, 1, Some(overloaded)));
+    }
+
+    #[test]
+    fn replaced_pairs_share_the_outcome_of_their_write() {
+        let summary = |result: Result<()>| {
+            let mut call = PutMany::new(None);
+            for key in ["", "a", "a", "a"] {
+                call.add((key.into(), Value::new()), |_| Some(KeyRange::ALL));
+            }
+
+            let batch = call.start().unwrap();
+            call.add(("a".into(), Value::new()), |_| Some(KeyRange::ALL));
+            call.finish(batch, result, |_| Some(KeyRange::ALL));
+            if let Some(batch) = call.start() {
+                call.finish(batch, Ok(()), |_| Some(KeyRange::ALL));
+            }
+
+            let report = call.into_result().unwrap_err();
+            [report.stored, report.failed.len() as u64, report.remaining.len() as u64]
+        };
+
+        assert_eq!(summary(Ok(())), [4, 1, 0]);
+        assert_eq!(summary(Err(denied())), [1, 4, 0]);
+        assert_eq!(summary(Err(Error::invalid("standby", "no"))), [0, 1, 4]);
     }
 
     #[test]

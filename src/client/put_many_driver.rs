@@ -16,7 +16,7 @@ use crate::put_many::{PutMany, PutManyError};
 
 impl Kv {
     /// Stores any number of pairs, **not atomically**, and returns their number. Pairs of one shard share writes, and writes
-    /// run concurrently. Pairs with the same key are stored in their order.
+    /// run concurrently. The last pair of a key wins; earlier ones count as stored, but may get no version of their own.
     ///
     /// The iterator is advanced only while fewer than 1,024 pairs and 32 MiB are in progress. It should not block for long,
     /// because the time of the writes runs meanwhile. `deadline` is the time limit for all attempts of **one** write; `None`
