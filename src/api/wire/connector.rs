@@ -7,6 +7,8 @@ use std::io::ErrorKind;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::FutureExt as _;
+use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -17,9 +19,9 @@ use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::spawn_on;
 
 use crate::error::{Error, Result};
-use crate::wire::sockets::{Resolver, Sockets};
+use crate::wire::sockets::{Greeting, Resolver, Sockets, greet_in_plaintext};
 use crate::wire::status::{from_status, is_connection_failure};
-use crate::wire::tls::connect::TlsTransport;
+use crate::wire::tls::connect::{TlsTransport, handshake};
 use crate::wire::tls::directory::{OutgoingTls, TlsError};
 
 /// Shorter than an election timeout, so that a restarted node is reached before an election.
@@ -222,7 +224,9 @@ impl Connector {
             tls.config().await.map_err(TlsError::of_call)?;
         }
 
-        let connecting = connect(endpoint, self.resolver.sockets(), self.tls.clone());
+        let port = endpoint.uri().port_u16().unwrap_or_default();
+        let sockets = self.resolver.sockets(port, greeting(self.tls.clone()));
+        let connecting = connect(endpoint, sockets, self.tls.clone());
         let state = Arc::clone(&self.state);
         let attempt = async move {
             match connecting.await {
@@ -262,6 +266,17 @@ async fn connect(
     match tls {
         None => endpoint.connect_with_connector(sockets).await,
         Some(tls) => endpoint.connect_with_connector(TlsTransport::new(tls, sockets)).await,
+    }
+}
+
+fn greeting(tls: Option<OutgoingTls>) -> Arc<Greeting> {
+    Arc::new(move |socket| greet(tls.clone(), socket).boxed())
+}
+
+async fn greet(tls: Option<OutgoingTls>, socket: TcpStream) -> io::Result<()> {
+    match tls {
+        None => greet_in_plaintext(socket).await,
+        Some(tls) => handshake(&tls, socket).await.map(drop),
     }
 }
 
@@ -323,10 +338,11 @@ pub fn sentence(error: &dyn StdError) -> String {
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt as _;
+    use std::net::SocketAddr;
+
     use futures::future::join_all;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::net::{TcpListener, TcpStream};
+    use tokio::net::TcpListener;
     use tokio::sync::{mpsc, oneshot};
     use tokio::time::timeout;
     use tonic::client::GrpcService as _;
@@ -424,6 +440,30 @@ mod tests {
         connector.state.locked().failed("wrong certificate".to_owned());
 
         assert!(connector.not_connected().to_string().contains("wrong certificate"));
+    }
+
+    #[tokio::test]
+    async fn a_frozen_and_a_stopped_node_among_the_addresses_of_a_name_are_passed() {
+        let running = TcpListener::bind("127.0.0.13:0").await.unwrap();
+        let port = running.local_addr().unwrap().port();
+        let _frozen = TcpListener::bind(("127.0.0.11", port)).await.unwrap();
+        drop(TcpListener::bind(("127.0.0.12", port)).await.unwrap());
+        let addresses = [11, 12, 13].map(|host| SocketAddr::from(([127, 0, 0, host], 0)));
+
+        let mut connector = Connector::new(&format!("kv.test:{port}"), "kv", KeepAlive::CLIENT, None);
+        connector.resolver =
+            Resolver::new(Arc::new(move |_name| async move { Ok(addresses.to_vec()) }.boxed()));
+
+        // Like a proxy, the server sends only after the client.
+        let server = async {
+            let (mut probe, _) = running.accept().await.unwrap();
+            probe.read_exact(&mut [0; 24]).await.unwrap();
+            write_frame(&mut probe, SETTINGS, 0, 0, &[]).await;
+            running.accept().await.unwrap()
+        };
+        let both = async { tokio::join!(connector.connection(), server) };
+        let (connection, _socket) = timeout(Duration::from_secs(10), both).await.unwrap();
+        connection.unwrap();
     }
 
     #[tokio::test]
