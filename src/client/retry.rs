@@ -102,13 +102,18 @@ pub fn long_unavailable(error: &Error) -> Option<(&str, Duration)> {
 /// that has lasted too long.
 pub(super) fn overload_wait(error: &Error, situation: AttemptState, age: Duration) -> Option<Duration> {
     match error {
-        // A port does not get free permits because this client waits. Nodes name that limit only in this text.
-        Error::Overloaded { queue, .. } if queue.contains("client connections") => None,
+        // A port does not get free permits because this client waits.
+        _ if is_full_port(error) => None,
         Error::Overloaded { retry_after, .. } if age < OVERLOAD_MAX => {
             Some(*retry_after + backoff(situation))
         }
         _ => None,
     }
+}
+
+/// Whether the node has refused the connection because it has too many. Nodes name that limit only in this text.
+pub(super) fn is_full_port(error: &Error) -> bool {
+    matches!(error, Error::Overloaded { queue, .. } if queue.contains("client connections"))
 }
 
 /// The next attempt of a request that has waited for others.
@@ -177,10 +182,11 @@ fn redirect_wait(situation: AttemptState) -> Duration {
     if situation.attempts <= REDIRECTS_AT_ONCE { Duration::ZERO } else { backoff(situation) }
 }
 
-/// Selects another node if the node may be down or partitioned. If the leader's queue is full or the request
-/// id is ahead of its clock, another node does not help.
+/// Selects another node if the node may be down or partitioned, or has no room for the connection. If the leader's queue is
+/// full or the request id is ahead of its clock, another node does not help.
 fn target_after(error: &Error) -> Target {
     match error {
+        _ if is_full_port(error) => Target::Other,
         Error::Overloaded { .. } | Error::ClockAhead { .. } => Target::Same,
         Error::Unavailable { .. } | Error::Unknown { .. } | Error::Timeout { .. } => Target::Other,
         Error::Invalid { .. }
@@ -376,6 +382,14 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_full_port_is_left_for_another_node_at_once() {
+        let state = AttemptState { attempts: 1, untried: true, left: Duration::from_secs(1), jitter: 0.0 };
+        let queue = "the node's limit of 8 client connections".into();
+        let full_port = Error::Overloaded { queue, retry_after: Duration::from_millis(100) };
+        assert_eq!(next(&full_port, state), Next::Again { target: Target::Other, after: Duration::ZERO });
     }
 
     #[test]

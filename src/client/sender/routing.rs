@@ -261,6 +261,10 @@ impl Sender {
                     self.with_routes(|routes| routes.next_entry(address));
                 }
             }
+            Error::Overloaded { .. } if retry::is_full_port(error) => {
+                let now_ms = self.now_ms();
+                self.with_routes(|routes| routes.failed(address, now_ms));
+            }
             Error::ClockAhead { .. } | Error::ClockBehind { .. } => {
                 if let Some(id) = write_id.and_then(|id| retry::replacement(error, id)) {
                     self.ids.observe_wall(id.wall_ms());
