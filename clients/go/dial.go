@@ -53,8 +53,76 @@ func newDialer(c Config) (*dialer, error) {
 	return d, nil
 }
 
-func (d *dialer) dial(ctx context.Context, address string) (*socket, error) {
-	plain, err := new(net.Dialer).DialContext(ctx, "tcp", address)
+// resolve returns IP:PORT for each address of the host.
+func resolve(ctx context.Context, address string) ([]string, error) {
+	host, port, err := net.SplitHostPort(address)
+	if err != nil {
+		return nil, err
+	}
+
+	resolved, err := net.DefaultResolver.LookupHost(ctx, host)
+	for i, ip := range resolved {
+		resolved[i] = net.JoinHostPort(ip, port)
+	}
+	return resolved, err
+}
+
+// openFirst returns the first connection that opens, or the most useful error if none does. Each address has a head
+// start over the next one. net.Dialer would stay with a frozen node, whose kernel still accepts connections.
+func openFirst(ctx context.Context, resolved []string, open func(context.Context, string) (*conn, error)) (*conn, error) {
+	type opening struct {
+		conn *conn
+		err  error
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	var first *conn
+	var reported error
+	ended := make(chan opening)
+	for running := 0; running > 0 || len(resolved) > 0; {
+		if len(resolved) > 0 {
+			go func(address string) {
+				c, err := open(ctx, address)
+				ended <- opening{c, err}
+			}(resolved[0])
+			resolved = resolved[1:]
+			running++
+		}
+
+		select {
+		case <-time.After(probeInterval):
+		case result := <-ended:
+			running--
+			if result.err != nil {
+				reported = moreUsefulDialError(reported, result.err)
+			} else if first != nil {
+				result.conn.http.Close()
+			} else {
+				first = result.conn
+				resolved = nil
+				cancel()
+			}
+		}
+	}
+
+	if first == nil {
+		return nil, reported
+	}
+	return first, nil
+}
+
+// moreUsefulDialError prefers the error of a server, such as a wrong certificate, to an address without one.
+func moreUsefulDialError(earlier, later error) error {
+	if failed, _ := errors.AsType[*net.OpError](earlier); earlier == nil || failed != nil && failed.Op == "dial" {
+		return later
+	}
+	return earlier
+}
+
+// dial takes an address, and one of its results of resolve.
+func (d *dialer) dial(ctx context.Context, address, resolved string) (*socket, error) {
+	plain, err := new(net.Dialer).DialContext(ctx, "tcp", resolved)
 	if err != nil {
 		return nil, err
 	}

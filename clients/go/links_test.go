@@ -5,6 +5,7 @@ package quorate
 import (
 	"bytes"
 	"fmt"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -55,6 +56,19 @@ func TestWatchAloneLeavesItsPausedNode(t *testing.T) {
 	defer shared.nodes[0].Process.Signal(syscall.SIGCONT)
 	version := must(connect(t, Config{}).Put(t.Context(), "paused", nil))
 	equal(t, nextChange(watch).Version, version)
+}
+
+func TestFrozenAndStoppedNodesAmongTheAddressesOfANameArePassed(t *testing.T) {
+	frozen := must(net.Listen("tcp", newHost()+":0"))
+	defer frozen.Close()
+	stopped := must(net.Listen("tcp", newHost()+":0"))
+	stopped.Close()
+	resolved := []string{frozen.Addr().String(), stopped.Addr().String(), shared.addresses[0]}
+
+	p := connect(t, Config{}).sender.transport.(*pool)
+	c := must(p.openAny(t.Context(), "kv.test:7400", resolved, useSmall))
+	defer c.http.Close()
+	equal(t, c.socket.RemoteAddr().String(), shared.addresses[0])
 }
 
 func TestWatchNoticesThatAnotherClusterHasItsEndpoint(t *testing.T) {

@@ -262,15 +262,11 @@ func (p *pool) open(address string, use use) (*conn, *failure) {
 // connect returns a connection when a node has answered on it. So a wrong port, or a proxy without a node, makes
 // no write uncertain.
 func (p *pool) connect(ctx context.Context, address string, use use) (*conn, probeResult) {
-	socket, err := p.dialer.dial(ctx, address)
+	resolved, err := resolve(ctx, address)
 	if err != nil {
 		return nil, probeResult{address: address, failure: notSent(address, err)}
 	}
-	timeout := pingTimeout
-	if use == useLarge {
-		timeout = pingTimeoutLarge
-	}
-	c, err := newConn(ctx, socket, address, p.token, timeout)
+	c, err := p.openAny(ctx, address, resolved, use)
 	if err != nil {
 		return nil, probeResult{address: address, failure: notSent(address, err)}
 	}
@@ -281,6 +277,22 @@ func (p *pool) connect(ctx context.Context, address string, use use) (*conn, pro
 		return nil, probeResult{address: address, failure: notSent("connect", f.message)}
 	}
 	return c, statusResult(address, messages, f)
+}
+
+// openAny returns a connection to the first server that answers at the IP addresses of a name.
+func (p *pool) openAny(ctx context.Context, address string, resolved []string, use use) (*conn, error) {
+	timeout := pingTimeout
+	if use == useLarge {
+		timeout = pingTimeoutLarge
+	}
+
+	return openFirst(ctx, resolved, func(ctx context.Context, resolved string) (*conn, error) {
+		socket, err := p.dialer.dial(ctx, address, resolved)
+		if err != nil {
+			return nil, err
+		}
+		return newConn(ctx, socket, address, p.token, timeout)
+	})
 }
 
 func (p *pool) statusRequest(address string) []byte {
