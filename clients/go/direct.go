@@ -9,6 +9,7 @@ package quorate
 import (
 	"bytes"
 	"context"
+	"slices"
 	"sync"
 	"time"
 )
@@ -27,6 +28,9 @@ const (
 	lookupPauseAfterFailure = 250 * time.Millisecond
 	// A keyspace can be deleted, and created again with another prefix.
 	keyspacesAgeMax = time.Minute
+
+	// How often a request that waits at a leader looks for a successor.
+	successorInterval = 100 * time.Millisecond
 
 	// A request with less time could not be repeated after a silent link.
 	directTimeMin = linkSilenceMax + 250*time.Millisecond
@@ -116,11 +120,40 @@ func (d *director) observe(to target, answer *answered) {
 	key, isKnown := d.keyspaces.storedKey(to)
 	hasRoute := isKnown && d.shards.observe(key, answer)
 	if d.load.count(time.Now()) && (!hasRoute || !d.isConfirmed(view, confirmationInterval)) {
+		d.maybeLookUp(to)
+	}
+}
+
+func (d *director) maybeLookUp(to target) {
+	select {
+	case d.lookups <- to:
+	default:
+	}
+}
+
+// abandonIfReplaced runs beside a slow attempt at a leader, and ends it when the shard has another one. A leader
+// that is cut off from the other nodes keeps its link, since it answers health checks.
+func (d *director) abandonIfReplaced(ctx context.Context, to target, address string, abandon context.CancelFunc) {
+	for !d.isReplaced(to, address) {
+		d.maybeLookUp(to)
 		select {
-		case d.lookups <- to:
-		default:
+		case <-time.After(successorInterval):
+		case <-ctx.Done():
+			return
 		}
 	}
+	abandon()
+}
+
+// isReplaced reports whether the route of a target names a leader at another address.
+func (d *director) isReplaced(to target, address string) bool {
+	view := d.routes.view()
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	key, isKnown := d.keyspaces.storedKey(to)
+	route := d.shards.get(key)
+	return isKnown && route != nil && !slices.Contains([]string{"", address}, view.leaderAddress(route))
 }
 
 func (d *director) forgetLeader(to target) {

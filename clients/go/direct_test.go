@@ -152,6 +152,8 @@ func (l *siteLink) call(ctx context.Context, address string, m *method, request 
 	wait := time.Millisecond
 	if l.kinds[address] == nodeSilent {
 		wait = time.Hour
+	} else if l.kinds[address] == nodeCutOff && m.path == methodWrite.path {
+		wait = time.Hour
 	} else if m != methodLocate && strings.Contains(string(request), "slow") {
 		wait = l.delay
 	} else if m == methodHealth {
@@ -360,6 +362,32 @@ func TestSilentLeaderDelaysOneWriteByHalfASecond(t *testing.T) {
 		equal(t, s.pathOfPut(db, "x")+s.pathOfPut(db, "k"), "ab")
 		s.set(nodeReady, "d")
 		keepBusy(db, time.Minute, "x")
+		equal(t, s.pathOfPut(db, "x"), "d")
+	})
+}
+
+func TestLeaderThatIsCutOffIsLeftWhenTheOwnNodeKnowsItsSuccessor(t *testing.T) {
+	onBusySite(t, func(t *testing.T, db *Client, s *site) {
+		const election = 800 * time.Millisecond
+		s.set(nodeCutOff, "d")
+		time.AfterFunc(election, func() { s.with(func() { s.shards[1].Leader = 2 }) })
+
+		began := time.Now()
+		equal(t, s.pathOfPut(db, "x"), "da")
+		equal(t, time.Since(began) > election && time.Since(began) < election+3*successorInterval, true)
+		equal(t, s.attempts[1].Request, s.attempts[0].Request)
+		equal(t, s.pathOfPut(db, "x"), "b")
+	})
+}
+
+func TestLeaderWithTooManyConnectionsGetsNoRequest(t *testing.T) {
+	onSite(t, "a", DirectAuto, func(t *testing.T, db *Client, s *site) {
+		s.with(func() { s.refusals["d"] = named("overloaded").(*failure) })
+		path := s.path(func() { equal(t, keepBusy(db, time.Minute, "x"), time.Millisecond) })
+		equal(t, strings.Trim(path, "a"), "")
+
+		s.with(func() { clear(s.refusals) })
+		keepBusy(db, linkPauseMax, "x")
 		equal(t, s.pathOfPut(db, "x"), "d")
 	})
 }

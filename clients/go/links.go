@@ -173,6 +173,12 @@ func (l *link) open() *failure {
 	if !result.status.Ready || !bytes.Equal(result.status.ClusterID, l.cluster) {
 		return notSent(l.address, "no ready node of the cluster responds there")
 	}
+
+	// A node with too many connections still reports its status. Others refuse an empty key without work.
+	get := withCluster(encode(&getRequest{Read: readFollower}), methodGet, l.cluster)
+	if _, f := l.transport.call(ctx, l.address, methodGet, get); f != nil && f.canRetry {
+		return f
+	}
 	l.isReady.Store(true)
 	return nil
 }

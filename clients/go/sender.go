@@ -308,13 +308,17 @@ func (s *sender) tryLeader(ctx context.Context, r *request, limit time.Duration,
 	attemptCtx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 
-	f := try(attemptCtx, r.link.address)
+	to, address := r.target, r.link.address
+	watchdog := time.AfterFunc(linkSilenceMax/2, func() { s.direct.abandonIfReplaced(attemptCtx, to, address, cancel) })
+	defer watchdog.Stop()
+
+	f := try(attemptCtx, address)
 	if f == nil {
 		return true, nil
 	}
-	s.log.Debug("direct attempt failed", "address", r.link.address, "reason", f.reason, "message", f.message)
-	if f.canRetry && !f.staysAtNode() && ctx.Err() == nil {
-		s.direct.forgetLeader(r.target)
+	s.log.Debug("direct attempt failed", "address", address, "reason", f.reason, "message", f.message)
+	if f.canRetry && !f.staysAtNode() && ctx.Err() == nil && !s.direct.isReplaced(to, address) {
+		s.direct.forgetLeader(to)
 	}
 	return true, f
 }

@@ -41,8 +41,16 @@ func (v nodeView) directAddress(route *shardRoute, isRead bool) string {
 	if isRead && slices.ContainsFunc(route.Shard.Replicas, func(r replica) bool { return r.Node == v.ownNode }) {
 		return ""
 	}
+	if address := v.leaderAddress(route); address != v.own {
+		return address
+	}
+	return ""
+}
+
+// leaderAddress returns "" if the leader or its address is unknown.
+func (v nodeView) leaderAddress(route *shardRoute) string {
 	for _, m := range v.members {
-		if m.ID == route.Leader && m.ClientAddress != v.own {
+		if m.ID == route.Leader {
 			return m.ClientAddress
 		}
 	}
