@@ -37,7 +37,7 @@ type permits struct {
 	attempts   int
 	lastNumber uint64
 	lastTook   time.Duration // of a successful attempt; zero once no attempt is in progress or waits
-	waiting    list.List // of *permit, by number
+	waiting    list.List     // of *permit, by number
 }
 
 // permit is the right of a request to make one attempt at a time. The nil value has no limit.
