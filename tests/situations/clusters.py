@@ -7,12 +7,13 @@ import os
 import random
 import shutil
 import signal
+import socket
 import ssl
 import subprocess
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,6 +21,13 @@ CHECKOUT = Path(__file__).resolve().parents[2]
 AS_ROOT = "--tls-dir certs/node"
 ZONES = ("a", "b", "c")
 SMALL = "--cache-bytes 16MiB --log-segment-bytes 8MiB"
+# The preface of HTTP/2, and empty settings.
+HTTP2_OPENING = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
+
+
+def host_and_port(address: str) -> tuple[str, int]:
+    host, port = address.split(":")
+    return host, int(port)
 
 
 class Site:
@@ -93,13 +101,14 @@ class Node:
         self.name = f"n{number}"
         self.address = f"{site.host}:{17400 + number}"
         self.node_address = f"{site.host}:{17500 + number}"
+        self.listen_node_address = self.node_address
         self._http_address = f"{site.host}:{17600 + number}"
         self.cluster_flags = ""
 
     def start(self) -> None:
         words = (
             f"serve --name {self.name} --data-dir data/{self.name} {AS_ROOT} {self.cluster_flags} "
-            f"--listen-client {self.address} --listen-node {self.node_address} "
+            f"--listen-client {self.address} --listen-node {self.listen_node_address} "
             f"--listen-http {self._http_address} --stop-on-stdin-close"
         )
         if self.zone:
@@ -124,19 +133,48 @@ class Node:
         self._process.kill()
         self._process.wait()
 
+    def has_connection(self, from_port: int, to_port: int) -> bool:
+        """Whether one of the sockets of the process has these ports."""
+        files = set()
+        with suppress(OSError):
+            for descriptor in Path(f"/proc/{self._process.pid}/fd").iterdir():
+                with suppress(OSError):
+                    files.add(os.readlink(descriptor))
+
+        rows = map(str.split, Path("/proc/net/tcp").read_text().splitlines()[1:])
+        ports = [f"{from_port:04X}", f"{to_port:04X}"]
+        return any([row[1][-4:], row[2][-4:]] == ports and f"socket:[{row[9]}]" in files for row in rows)
+
+    def open_idle_connection(self) -> socket.socket:
+        tls = self._tls()
+        tls.set_alpn_protocols(["h2"])
+        connection = tls.wrap_socket(socket.create_connection(host_and_port(self.address)))
+        connection.sendall(HTTP2_OPENING)
+        return connection
+
     def write_count(self) -> int:
-        """The writes that the node has answered, by its metrics."""
+        """The writes that the node has answered."""
+        return self._count("quorate_requests_total", 'kind="write"')
+
+    def refusal_count(self) -> int:
+        """The calls that the node has refused because of a limit."""
+        return self._count("quorate_calls_refused_total")
+
+    def _count(self, metric: str, label: str = "") -> int:
+        with closing(http.client.HTTPSConnection(self._http_address, context=self._tls())) as connection:
+            connection.request("GET", "/metrics")
+            lines = connection.getresponse().read().decode().splitlines()
+
+        counters = [line for line in lines if line.startswith(metric)]
+        assert counters, f"{self.name} has no counter {metric}"
+        return sum(int(line.split()[-1]) for line in counters if label in line)
+
+    def _tls(self) -> ssl.SSLContext:
         certificates = self._site.directory / "certs/node"
         tls = ssl.create_default_context(cafile=certificates / "ca.crt")
         tls.load_cert_chain(certificates / "tls.crt", certificates / "tls.key")
         tls.check_hostname = False
-        with closing(http.client.HTTPSConnection(self._http_address, context=tls)) as connection:
-            connection.request("GET", "/metrics")
-            lines = connection.getresponse().read().decode().splitlines()
-
-        counters = [line for line in lines if line.startswith("quorate_requests_total{")]
-        assert counters, f"{self.name} has no counter of requests"
-        return sum(int(line.split()[-1]) for line in counters if 'kind="write"' in line)
+        return tls
 
 
 @dataclass(frozen=True)

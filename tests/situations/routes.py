@@ -9,16 +9,19 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from itertools import pairwise
 
-from clusters import Cluster, Site
+from clusters import AS_ROOT, Cluster, Node, Site, host_and_port
 from programs import WRITES_AT_ONCE, BusyWriter, Settings, Standby
 
 # Also the limit for the longest wait, since an application ends after an error.
 TIMEOUT = 30
 # An application that opens more connections to a silent address in one situation has no pauses between them.
 CONNECTIONS_MAX = 20
+CLIENT_CONNECTIONS_MAX = 8
+# An application with more refused calls in one situation keeps using a leader that has no room for it.
+REFUSALS_MAX = 20
 ROLE = "role set app --all-keys --read --level operate"
 
 
@@ -35,6 +38,41 @@ class SilentPort:
         with suppress(OSError):
             while True:
                 self.connections.append(self._listener.accept()[0])
+
+
+class NodeRelay:
+    """Takes over the node port of a stopped node. While `cut` is set, nothing passes from or to `victim`."""
+
+    def __init__(self, site: Site, node: Node, victim: Node, cut: threading.Event) -> None:
+        self._node, self._victim, self._cut = node, victim, cut
+        self._port = host_and_port(node.node_address)[1]
+        node.listen_node_address = f"{site.host}:{self._port + 200}"
+        self._listener = site.cleanup.enter_context(socket.create_server(host_and_port(node.node_address)))
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def _accept(self) -> None:
+        with suppress(OSError):
+            while True:
+                threading.Thread(target=self._serve, args=self._listener.accept(), daemon=True).start()
+
+    def _serve(self, caller: socket.socket, origin: tuple[str, int]) -> None:
+        is_affected = self._node is self._victim or self._victim.has_connection(origin[1], self._port)
+        target = host_and_port(self._node.listen_node_address)
+        with suppress(OSError), caller, socket.create_connection(target) as node:
+            answers = threading.Thread(target=self._copy, args=(node, caller, is_affected), daemon=True)
+            answers.start()
+            self._copy(caller, node, is_affected)
+            answers.join()
+
+    def _copy(self, source: socket.socket, target: socket.socket, is_affected: bool) -> None:
+        with suppress(OSError):
+            target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while data := source.recv(65_536):
+                while is_affected and self._cut.is_set():
+                    time.sleep(0.1)
+                target.sendall(data)
+        with suppress(OSError):
+            target.shutdown(socket.SHUT_RDWR)
 
 
 class Stage:
@@ -62,6 +100,44 @@ class Stage:
         self.leader.thaw()
         self.leader.wait_until_ready()
         self._wait_for_writes()
+
+    def leader_cut_off(self) -> None:
+        """The applications still reach the leader, but the other nodes do not."""
+        cut = threading.Event()
+        for node in self.cluster.nodes:
+            node.stop()
+            NodeRelay(self.site, node, self.leader, cut)
+            node.start()
+            node.wait_until_ready()
+        self._move_leader(self.leader.name)
+        self._start_with_routes()
+
+        cut.set()
+        health = f"health --endpoints {self.leader.address} {AS_ROOT}"
+        self._wait(lambda: self.site.attempt(health).returncode != 0, "the leader has lost its majority")
+        self._wait_for_writes()
+        cut.clear()
+        self.leader.wait_until_ready()
+        self._wait_for_writes()
+
+    def leader_full(self) -> None:
+        """The leader has reached its limit of client connections. Their own node has room."""
+        self.leader.stop()
+        self.leader.cluster_flags += f" --client-connections-max {CLIENT_CONNECTIONS_MAX}"
+        self.leader.start()
+        self.leader.wait_until_ready()
+        self._move_leader(self.leader.name)
+
+        with ExitStack() as held:
+            for _ in range(CLIENT_CONNECTIONS_MAX):
+                held.enter_context(self.leader.open_idle_connection())
+            self._start()
+            self._wait(lambda: self.leader.refusal_count() > 0, "one has tried the leader")
+            for _ in range(20):
+                self._wait_for_writes()
+
+            refusals = self.leader.refusal_count()
+            assert refusals <= REFUSALS_MAX * len(self.writers), f"the leader has refused {refusals} calls"
 
     def addresses_unreachable(self) -> None:
         """The address of the first leader is silent, and that of the next one refuses connections."""
@@ -215,6 +291,8 @@ def _fault(writer: BusyWriter, old: list[int], new: list[int]) -> str | None:
 
 ROUTE_SITUATIONS = (
     Stage.leader_silent,
+    Stage.leader_cut_off,
+    Stage.leader_full,
     Stage.addresses_unreachable,
     Stage.promoted_beside_source,
     Stage.source_closed,
