@@ -16,6 +16,7 @@ mod placing;
 mod positions;
 mod revert;
 mod scheduled;
+mod tables;
 mod txn;
 mod typed;
 mod undo;
@@ -881,7 +882,7 @@ async fn an_import_accepts_common_json_output_or_describes_the_format() {
         (&array, None),
         (br#"[{"key":"k","flags":0,"value":"dg=="}]"#, Some("import it with --consul")),
         (b"K=v\n", Some("line 1: the input looks like a .env file")),
-        (b"key,value\nk,v\n", Some("line 1: the input looks like CSV")),
+        (b"key,value\nk,v\n", Some("line 1: the input looks like a table")),
         (b"\x1f\x8b\x08\0\0\0\0\0", Some("compressed with gzip")),
     ] {
         std::fs::write(&input, content).unwrap();

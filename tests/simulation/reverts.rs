@@ -1,6 +1,7 @@
-//! A client that makes mistakes and reverts them. It also writes two keys after each comparison, which the revert must skip.
+//! A client that makes mistakes and reverts them, in every second round as `import --sync` does. It also writes two keys after each comparison, which the revert must skip.
 
 use std::error::Error;
+use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -9,9 +10,9 @@ use futures::{StreamExt, TryStreamExt, stream};
 use quorate::client::kv::{ReadOptions, WriteOptions};
 use quorate::client::{Admin, Kv, Sender};
 use quorate::env::sync::Locked;
-use quorate::revert::{Plan, Rules, Writer, compare, state_at};
+use quorate::revert::{Plan, Rules, Sorter, Writer, compare, state_at, sync_difference};
 use quorate::testkit::mix::Target;
-use quorate::types::request::Operation;
+use quorate::types::request::{KeyVersion, Operation};
 use quorate::types::{Key, KeyRange, Value};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -80,7 +81,15 @@ async fn revert(sender: &Arc<Sender>, round: u32) -> Result<Option<String>, AnyE
     let now = kv.now(range).await?;
     let writer = Writer::new(kv.clone(), Admin::new(Arc::clone(sender)), now, None);
     let rules = Rules { now, only_missing: false, include_short_lived: false };
-    let mut plan = compare(state(to), state(now), rules, None, Plan::new(PathBuf::new())).await?.plan;
+    let plan = Plan::new(PathBuf::new());
+    let mut plan = if round.is_multiple_of(2) {
+        compare(state(to), state(now), |earlier, present| rules.difference(earlier, present), plan)
+            .await?
+            .plan
+    } else {
+        let input = stream::iter([Ok(sorted_input(&keys)?)]);
+        compare(input, state(now), sync_difference, plan).await?.plan
+    };
     for values in AFTER_COMPARISON {
         write(&kv, &keys, values).await?;
     }
@@ -89,6 +98,15 @@ async fn revert(sender: &Arc<Sender>, round: u32) -> Result<Option<String>, AnyE
     let found = kv.batch_get(keys, ReadOptions::default()).await?.found;
     let values = found.iter().map(|found| found.as_ref().map_or('-', |found| found.value[0].into()));
     Ok((!reverted.may_have_missed_deletions).then(|| values.collect()))
+}
+
+/// The right values, as the sorted input of a sync.
+fn sorted_input(keys: &[Key]) -> io::Result<Vec<KeyVersion>> {
+    let mut sorter = Sorter::new(PathBuf::new());
+    for (key, value) in keys.iter().zip(RIGHT.bytes()).rev().filter(|(_, value)| *value != b' ') {
+        sorter.add(key.clone(), Value::from(vec![value]), None)?;
+    }
+    sorter.into_sorted()?.collect()
 }
 
 async fn write(kv: &Kv, keys: &[Key], values: &str) -> Result<(), AnyError> {

@@ -11,6 +11,7 @@ pub mod members;
 pub mod security;
 pub mod copies;
 pub mod past;
+pub mod import;
 pub mod measure;
 
 use clap::Subcommand;
@@ -20,7 +21,7 @@ use futures::future::LocalBoxFuture;
 use crate::commands::admin::{cluster, keyspace, operator, placement, rule};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
-use crate::commands::copies::{backup, etcd, export, import, restore, standby};
+use crate::commands::copies::{backup, etcd, export, restore, standby};
 use crate::commands::data::{add, delete, keys, lock, ls, scan, txn, watch};
 use crate::commands::measure::bench;
 use crate::commands::members::{node, recover};

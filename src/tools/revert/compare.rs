@@ -13,8 +13,7 @@ use quorate_client::Kv;
 use quorate_client::kv::{ReadOptions, ScanOptions};
 
 use crate::backup::restorer::WAIT;
-use crate::revert::difference::{Difference, Omission, Rules};
-use crate::revert::mistake::Mistake;
+use crate::revert::difference::{Difference, Omission};
 use crate::revert::plan::Plan;
 
 /// Further keys that are left out for the same reason are only counted.
@@ -67,13 +66,12 @@ pub fn state_at(
     kv.scan(ScanOptions { options, ..ScanOptions::of(range) }).map_ok(|mut page| page.take_versions())
 }
 
-/// Adds the differences to an empty plan. Both streams have batches of records in key order. With a mistake, the values
-/// that it cannot have written are left out.
+/// Adds the differences to an empty plan. Both streams have batches of records in key order. `difference` gets both states of
+/// each key.
 pub async fn compare<E: From<io::Error>>(
     earlier: impl Stream<Item = Result<Vec<KeyVersion>, E>> + Unpin,
     present: impl Stream<Item = Result<Vec<KeyVersion>, E>> + Unpin,
-    rules: Rules,
-    mistake: Option<&Mistake>,
+    mut difference: impl FnMut(Option<KeyVersion>, Option<KeyVersion>) -> Difference,
     plan: Plan,
 ) -> Result<Comparison, E> {
     let mut earlier = Records::of(earlier);
@@ -85,14 +83,7 @@ pub async fn compare<E: From<io::Error>>(
         let Some(key) = next.0.into_iter().chain(next.1).min() else {
             return Ok(comparison);
         };
-        let found = present.take(&key);
-        let is_other_write =
-            mistake.zip(found.as_ref()).is_some_and(|(mistake, found)| mistake.excludes(found));
-
-        let mut difference = rules.difference(earlier.take(&key), found);
-        if is_other_write && difference != Difference::None {
-            difference = Difference::LeftOut(Omission::OtherWrite);
-        }
+        let difference = difference(earlier.take(&key), present.take(&key));
         comparison.add(key, difference)?;
     }
 }

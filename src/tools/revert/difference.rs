@@ -22,8 +22,9 @@ pub struct Rules {
     pub include_short_lived: bool,
 }
 
+/// What is done with one key.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Difference {
+pub enum Difference {
     None,
     LeftOut(Omission),
     Replace(Planned),
@@ -65,7 +66,7 @@ impl Planned {
 
 impl Rules {
     /// The difference between two moments. An unchanged value keeps a renewed time to live.
-    pub(super) fn difference(&self, earlier: Option<KeyVersion>, present: Option<KeyVersion>) -> Difference {
+    pub fn difference(&self, earlier: Option<KeyVersion>, present: Option<KeyVersion>) -> Difference {
         if is_preserved(&earlier, &present) || self.only_missing && present.is_some() {
             return Difference::None;
         }
@@ -98,9 +99,31 @@ impl Rules {
     }
 
     fn may_be_lock(&self, state: &Option<KeyVersion>) -> bool {
-        let ttl = state.as_ref().and_then(|state| state.ttl);
-        !self.include_short_lived && ttl.is_some_and(|ttl| ttl.duration() <= RESTARTED_MAX)
+        !self.include_short_lived && state.as_ref().is_some_and(is_short_lived)
     }
+}
+
+/// What `import --sync` does with a key. A time to live begins again, and a key that may be a lock is not deleted.
+pub fn sync_difference(wanted: Option<KeyVersion>, present: Option<KeyVersion>) -> Difference {
+    let needs_space = wanted.as_ref().map(KeyVersion::bytes) > present.as_ref().map(KeyVersion::bytes);
+    let expected = present.as_ref().map_or(Timestamp::ZERO, |present| present.version);
+
+    let record = match (wanted, present) {
+        (None, None) => return Difference::None,
+        (Some(wanted), Some(present))
+            if wanted.value == present.value && wanted.ttl.or(present.ttl).is_none() =>
+        {
+            return Difference::None;
+        }
+        (None, Some(present)) if is_short_lived(&present) => return Difference::LeftOut(Omission::MayBeLock),
+        (None, Some(present)) => KeyVersion { value: None, ttl: None, ..present },
+        (Some(wanted), _) => wanted,
+    };
+    Difference::Replace(Planned { replacement: Replacement { record, expected }, needs_space })
+}
+
+fn is_short_lived(state: &KeyVersion) -> bool {
+    state.ttl.is_some_and(|ttl| ttl.duration() <= RESTARTED_MAX)
 }
 
 /// Whether two states of a key are equal, except that the time to live of the second may end later.

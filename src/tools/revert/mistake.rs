@@ -27,12 +27,30 @@ pub enum Mistake {
         records: Arc<ImportedRecords>,
         /// The version of its last write, if that is known.
         until: Option<Timestamp>,
+        /// It has also deleted the keys that its records lack.
+        is_sync: bool,
     },
 }
 
 impl Mistake {
+    /// The difference between two moments, without the values that this mistake cannot have written.
+    pub fn difference(
+        &self,
+        rules: Rules,
+        earlier: Option<KeyVersion>,
+        present: Option<KeyVersion>,
+    ) -> Difference {
+        let is_other_write = present.as_ref().is_some_and(|present| self.excludes(present));
+        match rules.difference(earlier, present) {
+            Difference::LeftOut(_) | Difference::Replace(_) if is_other_write => {
+                Difference::LeftOut(Omission::OtherWrite)
+            }
+            difference => difference,
+        }
+    }
+
     /// Whether the present value of a key shows, without its history, that another client has written it.
-    pub(super) fn excludes(&self, present: &KeyVersion) -> bool {
+    fn excludes(&self, present: &KeyVersion) -> bool {
         match self {
             // Its undo only creates keys.
             Mistake::Deletion { .. } => false,
@@ -48,10 +66,10 @@ impl Mistake {
                 versions.contains(change.version)
                     && steps.as_ref().is_none_or(|steps| steps.may_have_made(&change.key, change.version))
             }
-            (Mistake::Import { records, until }, Some(value)) => {
-                until.is_none_or(|until| change.version <= until) && records.contains(&change.key, value)
-            }
-            (Mistake::Deletion { .. }, Some(_)) | (Mistake::Import { .. }, None) => false,
+            (Mistake::Deletion { .. }, Some(_)) => false,
+            (Mistake::Import { until: Some(until), .. }, _) if change.version > *until => false,
+            (Mistake::Import { records, .. }, Some(value)) => records.contains(&change.key, value),
+            (Mistake::Import { records, is_sync, .. }, None) => *is_sync && !records.has_key(&change.key),
         }
     }
 }
@@ -164,7 +182,7 @@ impl ImportedRecords {
 }
 
 /// Stands for these parts in a large set.
-pub fn digest(parts: &[&[u8]]) -> u128 {
+fn digest(parts: &[&[u8]]) -> u128 {
     let mut hasher = Sha256::new();
     for part in parts {
         hasher.update(part.len().to_le_bytes());
@@ -216,6 +234,11 @@ impl<'a> KeyTrace<'a> {
             };
         };
 
+        // A sync deletes no key that a client has written since its start.
+        if matches!(self.mistake, Mistake::Import { .. }) && made.value.is_none() && self.replaced.is_some() {
+            return Difference::LeftOut(Omission::OtherWrite);
+        }
+
         let has_expired = self.later_changes == 1 && is_expiry(&made, &newest);
         let has_other_write = self.later_changes > 0 && !has_expired;
         let earlier = self.replaced.or(initial).filter(|it| it.value.is_some());
@@ -238,11 +261,24 @@ mod tests {
     use crate::revert::difference::tests::{described, rules, version};
 
     #[test]
+    fn the_undo_of_a_sync_revives_no_key_that_a_client_has_written_and_deleted() {
+        let mistake = Mistake::Import { records: Arc::default(), until: None, is_sync: true };
+        for (changes, expected) in [("-@900", "create a"), ("c@890 -@900", "OtherWrite")] {
+            let mut trace = KeyTrace::new(&mistake);
+            changes.rsplit(' ').filter_map(version).for_each(|change| trace.add(change));
+            assert_eq!(described(trace.difference(version("a@1"), rules(false))), expected);
+        }
+    }
+
+    #[test]
     fn the_undo_of_an_import_takes_back_its_times_to_live_and_their_expiry() {
         let mut records = ImportedRecords::default();
         records.add(b"k", b"i");
-        let mistake =
-            Mistake::Import { records: Arc::new(records), until: Some(Timestamp::from_wall(900_000)) };
+        let mistake = Mistake::Import {
+            records: Arc::new(records),
+            until: Some(Timestamp::from_wall(900_000)),
+            is_sync: false,
+        };
 
         for (initial, changes, expected) in [
             ("a@1", "i@900+20 -@920", "create a"),

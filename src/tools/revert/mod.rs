@@ -4,21 +4,26 @@
 //! condition that it is still as it was compared. All keys are stored keys, so hash keyspaces need nothing special.
 //!
 //! [`trace()`] makes a plan from the history instead, to undo one [`Mistake`] and no other write.
+//!
+//! `import --sync` is a revert to the state in its input, which [`Sorter`] brings into key order.
 
 mod difference;
 mod steps;
 mod mistake;
 mod disk_reserve;
+mod spool;
 mod plan;
+mod sorter;
 mod compare;
 mod trace;
 mod writer;
 
 pub use compare::{Comparison, LeftOut, compare, state_at};
-pub use difference::{Action, Counts, Omission, Planned, Rules};
+pub use difference::{Action, Counts, Difference, Omission, Planned, Rules, sync_difference};
 pub use disk_reserve::reserve_bytes;
-pub use mistake::{ImportedRecords, Mistake, Versions, digest};
+pub use mistake::{ImportedRecords, Mistake, Versions};
 pub use plan::Plan;
+pub use sorter::{SortedRecords, Sorter};
 pub use steps::{DeletionStep, DeletionSteps};
 pub use trace::{changes, trace};
 pub use writer::{Reverted, Writer};

@@ -18,7 +18,7 @@ const PREFIX: &str = "-it's $a/";
 const KEYS: u32 = 40;
 
 /// The arguments of the command after `label`, as a shell splits them.
-fn printed_command(message: &str, label: &str) -> Option<Vec<String>> {
+pub(super) fn printed_command(message: &str, label: &str) -> Option<Vec<String>> {
     let (_, rest) = message.split_once(label)?;
     let (_, command) = rest.lines().next()?.split_once("n3:7400 ")?;
     let script = format!("printf '%s\\n' {command}");
@@ -26,7 +26,12 @@ fn printed_command(message: &str, label: &str) -> Option<Vec<String>> {
     Some(String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect())
 }
 
-async fn run_words(cluster: &Cluster, words: &[String], more: &[&str], input: &str) -> CommandResult {
+pub(super) async fn run_words(
+    cluster: &Cluster,
+    words: &[String],
+    more: &[&str],
+    input: &str,
+) -> CommandResult {
     let words: Vec<&str> = words.iter().map(String::as_str).chain(more.iter().copied()).collect();
     run_with_stdin(cluster, &words, input.as_bytes()).await
 }

@@ -30,8 +30,13 @@ impl Nesting {
     }
 }
 
-/// Valid JSON without the white space outside of its strings.
-pub(crate) fn without_white_space(json: &str) -> String {
+/// Valid JSON as it is written. If it has several lines, it loses the white space outside of its strings, which depends on the
+/// program that has saved the file.
+pub(crate) fn on_one_line(json: &str) -> String {
+    if !json.contains(['\n', '\r']) {
+        return json.to_owned();
+    }
+
     let mut nesting = Nesting::default();
     let is_kept = |letter: &char| {
         nesting.take(u8::try_from(*letter).unwrap_or(u8::MAX));

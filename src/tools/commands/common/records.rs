@@ -25,11 +25,17 @@ pub const LINE_BYTES_MAX: usize = 6 * ETCD_RECORD_BYTES_MAX + 64 * 1024;
 pub const OF_CONSUL: &str =
     "the input looks like the output of `consul kv export`, whose values are base64; import it with --consul";
 
+/// The fields of a record besides `version` and `as_of`.
+const OTHER_FIELDS: [&str; 8] =
+    ["key", "key_base64", "value", "value_base64", "ttl_s", "hash_keyspace", "keyspace", "ttl_left_ms"];
+/// That of the year 1975.
+const TIMESTAMP_MIN: f64 = 1e16;
+
 /// The program that has written a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Dialect {
     Quorate,
-    /// `consul kv export`: each record has `flags`, and its value is base64.
+    /// `consul kv export`: values are base64.
     Consul,
 }
 
@@ -56,6 +62,26 @@ pub struct Record {
     pub hash_keyspace: Option<KeyspaceName>,
 }
 
+impl Record {
+    /// A record without a time to live, if it is within the limits. The error is a message for the user.
+    pub(crate) fn checked(key: Key, value: Value) -> Result<Record, String> {
+        if key.is_empty() {
+            return Err("the key is empty".to_string());
+        }
+        if key.len() > KEY_BYTES_MAX {
+            return Err(format!("the key has {} bytes; at most {KEY_BYTES_MAX} are allowed", key.len()));
+        }
+        let value_bytes_max = value_bytes_max(&key);
+        if value.len() > value_bytes_max {
+            return Err(format!(
+                "the value has {} bytes; at most {value_bytes_max} are allowed",
+                value.len()
+            ));
+        }
+        Ok(Record { key, value, ttl: None, hash_keyspace: None })
+    }
+}
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Fields {
@@ -66,13 +92,13 @@ struct Fields {
     ttl_s: Option<Json>,
     hash_keyspace: Option<String>,
     keyspace: Option<KeyspaceFields>,
-    /// Only Consul writes this.
+    // Only Consul writes these.
     flags: Option<IgnoredAny>,
+    namespace: Option<String>,
+    partition: Option<String>,
     // Printed by `get` and `scan`, and ignored: a stored record gets a new version.
-    #[serde(rename = "version")]
-    _version: Option<IgnoredAny>,
-    #[serde(rename = "as_of")]
-    _as_of: Option<IgnoredAny>,
+    version: Option<Box<RawValue>>,
+    as_of: Option<Box<RawValue>>,
     #[serde(rename = "ttl_left_ms")]
     _ttl_left_ms: Option<IgnoredAny>,
 }
@@ -100,80 +126,70 @@ pub fn parse(line: &[u8]) -> Result<Line, String> {
     parse_as(line, Dialect::Quorate)
 }
 
-/// Like [`parse`]. No record is valid in both dialects.
+/// Like [`parse`], for a file of any program.
 pub fn parse_as(line: &[u8], dialect: Dialect) -> Result<Line, String> {
+    let fields: Fields = parse_json(object_text(line)?)?;
+    if let Some(keyspace) = fields.keyspace {
+        return keyspace.read().map(Line::Keyspace);
+    }
+    if dialect == Dialect::Quorate {
+        fields.check_own()?;
+    }
+
+    let key = fields.key.as_deref().map(|key| key_of("key", key)).transpose()?;
+    let key = field("key", key.map(Json::from), fields.key_base64)?;
+    let text = fields.value.as_deref().map(text_of).transpose()?.map(Json::from);
+    let value = match dialect {
+        Dialect::Quorate => field("value", text, fields.value_base64)?,
+        Dialect::Consul => field("value", fields.value_base64, text)?,
+    };
+
+    let hash_keyspace = fields.hash_keyspace.map(|name| name.parse()).transpose()?;
+    let ttl = fields.ttl_s.as_ref().map(ttl_of).transpose()?;
+    Ok(Line::Record(Record { ttl, hash_keyspace, ..Record::checked(key, value)? }))
+}
+
+/// The text of a line that should be an object.
+pub(crate) fn object_text(line: &[u8]) -> Result<&str, String> {
     if line.len() > LINE_BYTES_MAX {
         return Err(format!("the line has more than {LINE_BYTES_MAX} bytes"));
     }
-    if let Err(error) = std::str::from_utf8(line) {
-        let column = error.valid_up_to() + 1;
-        return Err(format!("the text is not UTF-8 at column {column}: save the file as UTF-8"));
-    }
-    if line.starts_with(b"[") {
+    let text = std::str::from_utf8(line).map_err(|error| {
+        format!("the text is not UTF-8 at column {}: save the file as UTF-8", error.valid_up_to() + 1)
+    })?;
+    if text.starts_with('[') {
         return Err(
             "this is an array, but a record is an object such as {\"key\":\"a\",\"value\":\"b\"}".to_owned()
         );
     }
-    let fields: Fields = serde_json::from_slice(line).map_err(|error| explained(&error, line))?;
-    if let Some(keyspace) = fields.keyspace {
-        return keyspace.read().map(Line::Keyspace);
-    }
-
-    let key = field("key", fields.key.as_deref().map(key_of).transpose()?, fields.key_base64)?;
-    let text = fields.value.as_deref().map(text_of).transpose()?;
-    let value = match (dialect, fields.flags) {
-        (Dialect::Quorate, None) => field("value", text, fields.value_base64)?,
-        (Dialect::Consul, Some(_)) => field("value", fields.value_base64, text)?,
-        (Dialect::Quorate, Some(_)) => return Err(OF_CONSUL.to_owned()),
-        (Dialect::Consul, None) => {
-            return Err("flags is missing, so this is no export of Consul; leave out --consul".to_owned());
-        }
-    };
-    if key.is_empty() {
-        return Err("the key is empty".to_string());
-    }
-    if key.len() > KEY_BYTES_MAX {
-        let length = key.len();
-        return Err(format!("the key has {length} bytes; at most {KEY_BYTES_MAX} are allowed"));
-    }
-    let value_bytes_max = value_bytes_max(&key);
-    if value.len() > value_bytes_max {
-        let length = value.len();
-        return Err(format!("the value has {length} bytes; at most {value_bytes_max} are allowed"));
-    }
-    let hash_keyspace = fields.hash_keyspace.map(|name| name.parse()).transpose()?;
-    let ttl = fields.ttl_s.as_ref().map(ttl_of).transpose()?;
-    Ok(Line::Record(Record { key, value, ttl, hash_keyspace }))
+    Ok(text)
 }
 
-/// Recognizes other formats by the first line. Returns an error that says how to convert the file.
-pub fn other_format(first_line: &[u8]) -> Option<&'static str> {
-    match first_line {
-        line if line.starts_with(br#"{"header":"#) => Some(
-            "the input looks like the JSON of etcdctl; to copy the keys of an etcd, use: quorate etcd copy --from URL",
-        ),
-        [b'{' | b'[', ..] => None,
-        line if is_variable(line) => Some(
-            "the input looks like a .env file, but import needs JSON objects such as {\"key\":\"a\",\"value\":\"b\"}; \
-             to store the whole file as one value, use: quorate put KEY < FILE",
-        ),
-        line if line.iter().any(|byte| b",;\t".contains(byte)) => Some(
-            "the input looks like CSV, but import needs a JSON object on each line, such as {\"key\":\"a\",\"value\":\"b\"}",
-        ),
-        _ => None,
+pub(crate) fn parse_json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, String> {
+    serde_json::from_str(text).map_err(|error| explained(&error, text.as_bytes()))
+}
+
+/// Whether a record can have this field. Users' objects often have a `version` of their own.
+pub(crate) fn is_own_field(name: &str, value: &RawValue) -> bool {
+    match name {
+        "version" | "as_of" => value.get() == "null" || is_timestamp(value),
+        name => OTHER_FIELDS.contains(&name),
     }
 }
 
-/// Whether the line is a comment, or sets a variable.
-fn is_variable(line: &[u8]) -> bool {
-    let line = line.strip_prefix(b"export ").unwrap_or(line);
-    let name_length =
-        line.iter().take_while(|byte| byte.is_ascii_alphanumeric() || b"_.".contains(byte)).count();
-    // Spreadsheets name their separator in this way.
-    let sets = name_length > 0
-        && line[name_length..].trim_ascii_start().starts_with(b"=")
-        && !line.starts_with(b"sep=");
-    sets || line.starts_with(b"#")
+/// Programs that pass on the output of `scan` can make numbers of its texts.
+fn is_timestamp(value: &RawValue) -> bool {
+    value.get().trim_matches('"').parse::<f64>().is_ok_and(|number| number >= TIMESTAMP_MIN)
+}
+
+/// The partition and namespace of a valid record from Consul.
+pub(crate) fn consul_namespace(line: &[u8]) -> String {
+    let fields = serde_json::from_slice::<Fields>(line).ok();
+    let (partition, namespace) =
+        fields.map(|fields| (fields.partition, fields.namespace)).unwrap_or_default();
+    [partition, namespace]
+        .map(|name| name.filter(|name| !name.is_empty()).unwrap_or("default".into()))
+        .join("/")
 }
 
 /// Formats a record, without the line end.
@@ -211,6 +227,22 @@ pub fn keyspace_object(keyspace: &Keyspace) -> Map<String, Json> {
     object
 }
 
+impl Fields {
+    /// Fails if an import would drop a field of another program.
+    fn check_own(&self) -> Result<(), String> {
+        if self.flags.is_some() {
+            return Err(OF_CONSUL.to_owned());
+        }
+        if self.namespace.is_some() || self.partition.is_some() {
+            return Err("only a record of Consul has a namespace or a partition".to_owned());
+        }
+        if ![&self.version, &self.as_of].into_iter().flatten().all(|value| is_timestamp(value)) {
+            return Err("version and as_of must be as `get` and `scan` print them".to_owned());
+        }
+        Ok(())
+    }
+}
+
 impl KeyspaceFields {
     fn read(self) -> Result<Keyspace, String> {
         let prefix = field("prefix", self.prefix, self.prefix_base64)?;
@@ -235,31 +267,29 @@ fn field(name: &str, text: Option<Json>, base64: Option<Json>) -> Result<Bytes, 
     }
 }
 
-/// A whole number keeps its digits. Another notation could stand for several keys.
-fn key_of(key: &RawValue) -> Result<Json, String> {
+/// A whole number keeps its digits. Another notation could stand for several keys. `name` is for messages.
+pub(crate) fn key_of(name: &str, key: &RawValue) -> Result<String, String> {
     let written = key.get();
     let is_whole = written.trim_start_matches('-').bytes().all(|byte| byte.is_ascii_digit());
     if written.starts_with('"') {
-        serde_json::from_str(written).map_err(|error| format!("key: {}", without_location(&error)))
+        serde_json::from_str(written).map_err(|error| format!("{name}: {}", without_location(&error)))
     } else if is_whole {
-        Ok(written.into())
+        Ok(written.to_owned())
     } else {
         Err(format!(
-            "key is {}, but must be a string or a whole number of digits only",
+            "{name} is {}, but must be a string or a whole number of digits only",
             text::shown(written.as_bytes())
         ))
     }
 }
 
-/// The content of a string. Any other JSON is stored as it is written, so that numbers keep their digits. If it has several
-/// lines, it loses its white space, which depends on the program that has saved the file.
-fn text_of(value: &RawValue) -> Result<Json, String> {
+/// The content of a string. Any other JSON is stored as it is written, so that numbers keep their digits.
+pub(crate) fn text_of(value: &RawValue) -> Result<String, String> {
     match value.get() {
         string if string.starts_with('"') => {
             serde_json::from_str(string).map_err(|error| format!("value: {}", without_location(&error)))
         }
-        lines if lines.contains(['\n', '\r']) => Ok(json_nesting::without_white_space(lines).into()),
-        other => Ok(other.into()),
+        other => Ok(json_nesting::on_one_line(other)),
     }
 }
 
@@ -283,7 +313,7 @@ fn ttl_of(seconds: &Json) -> Result<Ttl, String> {
 /// Adds the usual cause to an error of syntax.
 fn explained(error: &serde_json::Error, line: &[u8]) -> String {
     let advice = match line.get(error.column().saturating_sub(1)..).unwrap_or_default() {
-        [b'N', b'a', b'N', ..] => "; JSON has no NaN, so write null",
+        [b'N', b'a', b'N', ..] => "; JSON has no NaN, so write \"NaN\" for that text, or null for no ttl_s",
         [0xef, 0xbb, 0xbf, ..] => {
             "; this is the byte-order mark of a joined file, so add a line end before it"
         }
@@ -342,13 +372,17 @@ mod tests {
         let line = r#"{"key":"a","flags":0,"value":"Yg=="}"#;
         refused(line, OF_CONSUL);
         assert_eq!(parse_as(line.as_bytes(), Dialect::Consul), parse(br#"{"key":"a","value":"b"}"#));
-        assert!(parse_as(br#"{"key":"a","value":"Yg=="}"#, Dialect::Consul).is_err());
+        let without_flags = br#"{"key":"a","value":"Yg==","namespace":"n"}"#;
+        assert_eq!(parse_as(without_flags, Dialect::Consul), parse(br#"{"key":"a","value":"b"}"#));
     }
 
     #[test]
     fn the_output_of_get_and_scan_is_a_valid_record() {
-        let got = r#"{"key":"a","value":"b","version":"115582238728060928","as_of":"1"}"#;
+        let got = r#"{"key":"a","value":"b","version":"115582238728060928","as_of":1.1558e17}"#;
         check(got, b"a", b"b");
+        for own in [r#""version":"19.3.1""#, r#""version":3"#, r#""as_of":"2026-12-01""#] {
+            assert!(parse(format!(r#"{{"key":"a","value":"b",{own}}}"#).as_bytes()).is_err(), "{own}");
+        }
     }
 
     #[test]
@@ -367,7 +401,7 @@ mod tests {
         for seconds in ["0", "-1", "1.5", "4294967296", "\"1h\""] {
             assert!(ttl(seconds).unwrap_err().starts_with(&format!("ttl_s is {seconds}, but")), "{seconds}");
         }
-        assert!(ttl("NaN").unwrap_err().ends_with("write null"));
+        assert!(ttl("NaN").unwrap_err().ends_with("null for no ttl_s"));
     }
 
     #[test]
@@ -382,24 +416,6 @@ mod tests {
         }
         let wrong = r#"{"keyspace":{"name":"a","prefix":"a/","kind":"hash","buckets":3}}"#;
         refused(wrong, "buckets: 3 must be a power of two from 2 to 65536");
-    }
-
-    #[test]
-    fn other_formats_are_recognized() {
-        for (line, expected) in [
-            ("PORT=80,81", Some(".env")),
-            ("export HOME_2 = a", Some(".env")),
-            ("sep=;", Some("CSV")),
-            (r#"{"header":{"revision":2},"kvs":[{"key":"YQ=="}]}"#, Some("quorate etcd copy")),
-            ("key;value", Some("CSV")),
-            ("a\tb", Some("CSV")),
-            (r#"{"key":"a,b"}"#, None),
-            ("a", None),
-        ] {
-            let named = other_format(line.as_bytes());
-            let is_named = expected.is_none_or(|expected| named.is_some_and(|it| it.contains(expected)));
-            assert!(is_named && named.is_some() == expected.is_some(), "{line}: {named:?}");
-        }
     }
 
     #[test]

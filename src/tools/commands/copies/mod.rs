@@ -1,12 +1,9 @@
-//! Commands that copy data: import, export, backup, restore, standby, and the copy of an etcd.
+//! Commands that copy data: export, backup, restore, standby, and the copy of an etcd. Also reads the input of an import.
 
 pub mod keyspace_map;
-mod objects;
-pub mod lines;
+pub mod reading;
 pub mod etcd_import;
 pub mod record_mapper;
-mod import_preview;
-pub mod import;
 pub mod output;
 mod export_name;
 pub mod export;

@@ -1,14 +1,10 @@
 //! `quorate revert`: compares, checks, asks, and then writes. Every failure before the last step changes nothing.
 
-use std::cell::RefCell;
-use std::collections::BTreeSet;
-
 use clap::Args;
-use futures::{StreamExt, TryStreamExt, stream};
 
 use quorate_base::types::command::shell_word;
 use quorate_base::types::keyspace::Definition;
-use quorate_base::types::{Key, KeyRange, Timestamp};
+use quorate_base::types::{KeyRange, Timestamp};
 
 use crate::backup::hold::Hold;
 use crate::commands::admin::cluster::NODE_DEADLINE;
@@ -16,20 +12,24 @@ use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::environment::temporary_directory;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::moment::{Moment, Purpose};
-use crate::commands::common::progress::Steps;
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
-use crate::commands::copies::backup_common::{explain_buckets, with_ticks};
+use crate::commands::copies::backup_common::explain_buckets;
 use crate::commands::data::keys::{EncodingArgs, KeyspaceArgs, RangeArgs};
 use crate::commands::past::backups::{Backups, BackupsArgs};
 use crate::commands::past::revert_mistake::{MistakeArgs, plan_undo};
 use crate::commands::past::revert_report::{Report, Totals};
 use crate::commands::past::revert_source::Comparer;
+use crate::commands::past::revert_writes::{Pass, check_writes, write};
 use crate::commands::past::selection::{Selection, way_back};
-use crate::revert::{Action, Comparison, Omission, Plan, Planned, Rules, Writer};
+use crate::revert::{Action, Comparison, Omission, Plan, Rules, Writer};
 
-/// Batches of about 1 MiB that are written at the same time.
-const BATCHES_AT_ONCE: usize = 8;
+/// Space is freed first, since the mistake may have filled a keyspace or a disk. A full disk accepts only deletions.
+const PASSES: [Pass; 3] = [
+    |it| it.action() == Action::Delete,
+    |it| it.action() != Action::Delete && !it.needs_space,
+    |it| it.needs_space,
+];
 /// A revert of more keys says at its start how to continue, because a killed command cannot.
 const QUICK_KEYS_MAX: u64 = 1_000;
 
@@ -99,7 +99,7 @@ impl RevertArgs {
             None => self.range.range(&self.encoding)?,
         };
         // An unset shell variable must not select every key.
-        let is_limited = self.keyspace.keyspace.is_some() || self.mistake.undo_import.is_some();
+        let is_limited = self.keyspace.keyspace.is_some() || self.mistake.selects_keys();
         let is_all_meant = self.all || is_limited && !self.range.is_given();
         if keys == KeyRange::ALL && !is_all_meant {
             return Err(Failure::bad_input(
@@ -133,7 +133,7 @@ impl RevertArgs {
         let switches = [(self.only_missing, " --only-missing"), (self.yes, " --yes")];
         let switches: String =
             switches.into_iter().filter_map(|(is_given, switch)| is_given.then_some(switch)).collect();
-        format!("to continue: {}", self.command(&switches, flags, context))
+        format!("to continue: {}", self.command(&(switches + &self.mistake.switches()), flags, context))
     }
 
     /// How to undo this revert, which has begun after `before`.
@@ -205,7 +205,7 @@ async fn carry_out(
         if plan.counts().total() > QUICK_KEYS_MAX {
             context.environment.notify(format!("if this revert is interrupted, {next_step}"));
         }
-        let writing = write(&mut plan, writer, report, totals);
+        let writing = write(&mut plan, &PASSES, "reverted at least", writer, report, totals);
         Hold::if_possible(context.snapshots()?, &report.selection.stored, before, writing).await
     };
     let totals = until_interrupted(writing).await;
@@ -229,7 +229,7 @@ async fn prepare(args: &RevertArgs, context: &Context) -> Result<Prepared, Failu
     context.check_endpoints().await?;
     context.pin_cluster(context.timeout()).await?;
     let kv = context.kv()?.outlasting_overload();
-    let known = keyspaces(args, context).await?;
+    let known = keyspaces(args.keyspace.keyspace.is_some() || !args.backups.reads_cluster(), context).await?;
     let mut selection = Selection::new(keys, args.keyspace.keyspace.as_ref(), &known)?;
     let mistake = args.mistake.read(&mut selection, context).await?;
     if selection.keyspace.is_none() && args.mistake.undo_import.is_none() {
@@ -337,9 +337,9 @@ async fn without_skipped(
     Ok(rest)
 }
 
-/// The keyspaces of the cluster. If they are only needed for warnings, a revert also works without placement.
-async fn keyspaces(args: &RevertArgs, context: &Context) -> Result<Vec<Definition>, Failure> {
-    if args.keyspace.keyspace.is_none() && args.backups.reads_cluster() {
+/// The keyspaces of the cluster. If they are only needed for warnings, the command also works without placement.
+pub(crate) async fn keyspaces(are_needed: bool, context: &Context) -> Result<Vec<Definition>, Failure> {
+    if !are_needed {
         return Ok(context.admin()?.keyspaces(Some(NODE_DEADLINE)).await.unwrap_or_default());
     }
     Ok(context.admin()?.keyspaces(None).await?)
@@ -364,31 +364,6 @@ fn warn_of_keyspaces(range: &KeyRange, known: &[Definition], context: &Context) 
     }
 }
 
-/// Fails if the caller may not write a key of the plan, or if the cluster is a standby. Rights change only at the bounds of the
-/// ranges in roles, so one key between two bounds stands for all.
-async fn check_writes(plan: &mut Plan, writer: &Writer, context: &Context) -> Result<(), Failure> {
-    // A cluster without TLS has no roles, and refuses this request.
-    let roles = context
-        .admin()?
-        .access(Some(NODE_DEADLINE))
-        .await
-        .map(|access| access.table.roles)
-        .unwrap_or_default();
-    let ranges = roles.into_iter().flat_map(|role| role.keys).map(|grant| grant.range);
-    let bounds: BTreeSet<Key> = ranges.flat_map(|range| range.end.into_iter().chain([range.start])).collect();
-    let mut unchecked_from = Key::new();
-    for batch in plan.batches()? {
-        for key in batch?.into_iter().map(|it| it.replacement.record.key) {
-            if key >= unchecked_from {
-                writer.check(key.clone()).await?;
-                let Some(bound) = bounds.iter().find(|bound| **bound > key) else { return Ok(()) };
-                unchecked_from = bound.clone();
-            }
-        }
-    }
-    Ok(())
-}
-
 async fn ask(preview: &str, context: &Context) -> Result<(), Failure> {
     if !context.environment.stdin_is_terminal {
         context.note(preview);
@@ -399,37 +374,4 @@ async fn ask(preview: &str, context: &Context) -> Result<(), Failure> {
     let question =
         format!("{preview}\nThis is not atomic: until it ends, readers see keys of both moments. Continue?");
     if context.environment.confirm(&question).await? { Ok(()) } else { Err(Failure::error("not confirmed")) }
-}
-
-async fn write(
-    plan: &mut Plan,
-    writer: &Writer,
-    report: &Report<'_>,
-    mut totals: Totals,
-) -> Result<Totals, Failure> {
-    let progress =
-        RefCell::new(Steps::start(&report.context.environment, "reverted at least", plan.counts().total()));
-
-    // Space is freed first, since the mistake may have filled a keyspace or a disk. A full disk accepts only deletions.
-    let passes: [fn(&Planned) -> bool; 3] = [
-        |it| it.action() == Action::Delete,
-        |it| it.action() != Action::Delete && !it.needs_space,
-        |it| it.needs_space,
-    ];
-    for is_due in passes {
-        let batches = stream::iter(plan.batches()?).map(async |batch| {
-            let mut batch = batch?;
-            batch.retain(is_due);
-            Ok::<_, Failure>(writer.write(batch).await?)
-        });
-        let mut batches = batches.buffer_unordered(BATCHES_AT_ONCE);
-        while let Some(reverted) =
-            with_ticks(batches.try_next(), || progress.borrow_mut().advance_by(0)).await?
-        {
-            progress.borrow().hidden(|| report.add(&reverted, &mut totals));
-            progress.borrow_mut().advance_by(reverted.counts.total() + reverted.skipped.len() as u64);
-        }
-    }
-    progress.borrow().clear();
-    Ok(totals)
 }

@@ -22,7 +22,8 @@ use crate::commands::common::environment::temporary_directory;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::Progress;
 use crate::commands::common::render::counted;
-use crate::commands::copies::lines;
+use crate::commands::copies::reading::format::{Format, FormatArgs};
+use crate::commands::copies::reading::items;
 use crate::commands::past::revert_source::Comparer;
 use crate::commands::past::selection::Selection;
 use crate::revert::{
@@ -43,6 +44,11 @@ pub(super) struct MistakeArgs {
     /// The version of the last write of that import
     #[arg(long, value_name = "VERSION", requires = "undo_import")]
     until: Option<u64>,
+    /// That import had --sync with this prefix, so also undo its deletions
+    #[arg(long, requires = "undo_import")]
+    synced: bool,
+    #[command(flatten)]
+    format: FormatArgs,
 }
 
 impl MistakeArgs {
@@ -54,7 +60,21 @@ impl MistakeArgs {
             ("undo-import", self.undo_import.clone()),
             ("until", self.until.map(|until| until.to_string())),
         ];
-        flags.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+        flags
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?)))
+            .chain(self.format.flags())
+            .collect()
+    }
+
+    /// The other options, each after a space.
+    pub(super) fn switches(&self) -> String {
+        format!("{}{}", if self.synced { " --synced" } else { "" }, self.format.switches())
+    }
+
+    /// Whether the input of an import says which keys are reverted.
+    pub(super) fn selects_keys(&self) -> bool {
+        self.undo_import.is_some() && !self.synced
     }
 
     pub(super) fn until(&self) -> Option<Timestamp> {
@@ -68,21 +88,29 @@ impl MistakeArgs {
         context: &Context,
     ) -> Result<Option<Mistake>, Failure> {
         let Some(file) = &self.undo_import else {
+            if self.format.has_rows() || !self.format.switches().is_empty() {
+                return Err(Failure::bad_input(
+                    "--key and --consul describe the file of --undo-import, which is missing",
+                ));
+            }
             let steps = self.steps.as_deref().map(|file| load_steps(file, selection)).transpose()?;
             return Ok(self.undo_delete.clone().map(|versions| Mistake::Deletion { versions, steps }));
         };
 
         let source = open(file, context)?;
         let keyspace = selection.keyspace.clone();
-        let input = offload(move || Input::read(source, keyspace.as_ref())).await;
+        let format = self.format.format();
+        let input = offload(move || Input::read(source, format, keyspace.as_ref())).await;
         let input = input.map_err(|error| Failure::bad_input(format!("{file}: {error}")))?;
         if input.etcd_records > 0 {
             context.note(&format!("left out: {} of etcd clients", counted(input.etcd_records, "record")));
         }
 
         let records = Arc::new(input.records);
-        selection.restrict_to(Arc::clone(&records))?;
-        Ok(Some(Mistake::Import { records, until: self.until() }))
+        if self.selects_keys() {
+            selection.restrict_to(Arc::clone(&records))?;
+        }
+        Ok(Some(Mistake::Import { records, until: self.until(), is_sync: self.synced }))
     }
 }
 
@@ -132,9 +160,9 @@ struct Input {
 }
 
 impl Input {
-    fn read(source: Box<dyn Read + Send>, keyspace: Option<&Keyspace>) -> io::Result<Input> {
+    fn read(source: Box<dyn Read + Send>, format: Format, keyspace: Option<&Keyspace>) -> io::Result<Input> {
         let mut input = Input::default();
-        lines::for_each_record(source, |record| {
+        items::for_each_record(source, format, |record| {
             let key = keyspace.map(|keyspace| keyspace.stored_key(&record.key)).unwrap_or(record.key);
             if in_etcd_keyspace(&key).is_some() {
                 input.etcd_records += 1;

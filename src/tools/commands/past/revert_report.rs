@@ -17,18 +17,18 @@ use crate::revert::{Counts, LeftOut, Omission, Plan, Reverted};
 /// Keys that are shown before the question.
 const PREVIEW_KEYS: usize = 20;
 
-pub(super) struct Report<'a> {
-    pub(super) selection: &'a Selection,
-    pub(super) to: Timestamp,
-    pub(super) left_out: BTreeMap<Omission, LeftOut>,
-    pub(super) context: &'a Context,
+pub(crate) struct Report<'a> {
+    pub(crate) selection: &'a Selection,
+    pub(crate) to: Timestamp,
+    pub(crate) left_out: BTreeMap<Omission, LeftOut>,
+    pub(crate) context: &'a Context,
 }
 
 /// What all batches have done.
 #[derive(Debug, Default)]
-pub(super) struct Totals {
-    pub(super) counts: Counts,
-    pub(super) skipped: u64,
+pub(crate) struct Totals {
+    pub(crate) counts: Counts,
+    pub(crate) skipped: u64,
     may_have_missed_deletions: bool,
 }
 
@@ -38,10 +38,14 @@ impl Report<'_> {
         if !has_earlier_keys {
             self.context.note(&format!("warning: none of the selected keys existed at {}", self.to.date()));
         }
+        self.note_left_out("; if it is none, add --include-short-lived");
+    }
 
+    /// Names the first keys that differ but stay. `about_locks` follows the reason for a key that may be a lock.
+    pub(crate) fn note_left_out(&self, about_locks: &str) {
         for (omission, left_out) in &self.left_out {
             let reason = match omission {
-                Omission::MayBeLock => "which may be a lock; if it is none, add --include-short-lived",
+                Omission::MayBeLock => &format!("which may be a lock{about_locks}"),
                 Omission::Expired => "whose time to live is over",
                 Omission::OtherWrite => "which another write has changed",
             };

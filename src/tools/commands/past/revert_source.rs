@@ -227,7 +227,11 @@ impl Comparer<'_> {
         let present =
             parts().flat_map(|part| state_at(self.kv, part, self.rules.now)).err_into().map_ok(select);
 
-        let comparing = compare(earlier, present, self.rules, self.mistake, Plan::new(temporary_directory()));
+        let difference = |earlier, present| match self.mistake {
+            Some(mistake) => mistake.difference(self.rules, earlier, present),
+            None => self.rules.difference(earlier, present),
+        };
+        let comparing = compare(earlier, present, difference, Plan::new(temporary_directory()));
         self.with_history(oldest, &progress, comparing).await
     }
 

@@ -1,4 +1,4 @@
-//! The stored keys that the options of `history` and `revert` select. Pure.
+//! The stored keys that the options of `history`, `revert` and `import --sync` select. Pure.
 
 use std::sync::Arc;
 
@@ -9,19 +9,19 @@ use quorate_base::types::{Key, KeyRange};
 use crate::commands::common::failure::Failure;
 use crate::revert::ImportedRecords;
 
-pub(super) struct Selection {
-    pub(super) keyspace: Option<Keyspace>,
+pub(crate) struct Selection {
+    pub(crate) keyspace: Option<Keyspace>,
     /// The keys as the user has named them.
     keys: KeyRange,
     /// Contains all selected stored keys.
-    pub(super) stored: KeyRange,
+    pub(crate) stored: KeyRange,
     /// If set, only the keys of these records are selected.
     imported: Option<Arc<ImportedRecords>>,
 }
 
 impl Selection {
     /// `known` are the keyspaces of the cluster.
-    pub(super) fn new(
+    pub(crate) fn new(
         keys: KeyRange,
         keyspace: Option<&KeyspaceName>,
         known: &[Definition],
@@ -63,12 +63,12 @@ impl Selection {
     }
 
     /// The ranges to read, which leave out the keys of etcd clients. There is at least one.
-    pub(super) fn parts(&self) -> Vec<KeyRange> {
+    pub(crate) fn parts(&self) -> Vec<KeyRange> {
         outside_etcd(&self.stored)
     }
 
     /// Whether a key of the parts is selected.
-    pub(super) fn contains(&self, stored: &Key) -> bool {
+    pub(crate) fn contains(&self, stored: &Key) -> bool {
         if self.imported.as_ref().is_some_and(|records| !records.has_key(stored)) {
             return false;
         }
@@ -79,7 +79,7 @@ impl Selection {
     }
 
     /// A selected key as the user would name it.
-    pub(super) fn user_key(&self, stored: &Key) -> Key {
+    pub(crate) fn user_key(&self, stored: &Key) -> Key {
         self.keyspace
             .as_ref()
             .and_then(|keyspace| keyspace.user_key(stored))

@@ -1,9 +1,6 @@
 //! `quorate import --dry-run`: compares records with the cluster, and counts their keys.
 
-use std::collections::HashMap;
-
 use serde_json::json;
-use tokio::sync::mpsc;
 
 use quorate_api::error::Error;
 use quorate_base::types::request::StoredValue;
@@ -14,18 +11,17 @@ use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::Progress;
 use crate::commands::common::records::Record;
-use crate::commands::copies::lines::Item;
-use crate::revert::digest;
+use crate::commands::import::source::Records;
+use crate::commands::import::tally::{KeyTally, repeated_rows};
 
 /// A read begins when this many records, or this many bytes of them, have gathered.
 const READ_RECORDS: usize = 500;
 const READ_BYTES: u64 = 1024 * 1024;
 
-/// What an import would do, by the digests of the keys. The last record of a key decides.
-#[derive(Default)]
-pub(super) struct Preview(HashMap<u128, KeyEffect>);
+/// What an import would do. The last record of a key decides.
+pub(super) struct Preview(KeyTally);
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// The mark of a key.
 enum KeyEffect {
     New,
     Changed,
@@ -35,11 +31,11 @@ enum KeyEffect {
 impl Preview {
     /// Compares all records, which have their stored keys.
     pub(super) async fn of(
-        mut items: mpsc::Receiver<Item<Result<Record, Failure>>>,
+        mut items: Records,
         kv: &Kv,
         progress: &mut Progress<'_>,
     ) -> Result<Preview, Failure> {
-        let mut preview = Preview::default();
+        let mut preview = Preview(KeyTally::new());
         loop {
             let mut records = Vec::new();
             let mut bytes = 0;
@@ -61,13 +57,16 @@ impl Preview {
         }
     }
 
-    pub(super) fn print(&self, context: &Context) -> Result<(), Failure> {
-        let count = |effect| self.0.values().filter(|it| **it == effect).count();
-        let [new, changed, equal] = [KeyEffect::New, KeyEffect::Changed, KeyEffect::Equal].map(count);
-        context.print_result(
-            json!({ "new": new, "changed": changed, "equal": equal }),
-            &format!("keys to import: {new} new, {changed} changed, {equal} equal; nothing was imported"),
-        )
+    /// `rows` is the number of records, if they are rows.
+    pub(super) fn print(self, rows: Option<u64>, context: &Context) -> Result<(), Failure> {
+        let [new, changed, equal, _] = self.0.count();
+        let mut object = json!({ "new": new, "changed": changed, "equal": equal });
+        let mut line = format!("keys to import: {new} new, {changed} changed, {equal} equal");
+        if let Some(repeated) = rows.map(|rows| rows - new - changed - equal) {
+            object["repeated"] = repeated.into();
+            line += &repeated_rows(repeated);
+        }
+        context.print_result(object, &(line + "; nothing was imported"))
     }
 
     async fn compare(&mut self, records: &[Record], kv: &Kv) -> Result<(), Error> {
@@ -94,6 +93,6 @@ impl Preview {
             Some(stored) if stored.value == record.value && stored.ttl == record.ttl => KeyEffect::Equal,
             Some(_) => KeyEffect::Changed,
         };
-        self.0.insert(digest(&[&record.key]), effect);
+        self.0.add(&record.key, effect as usize);
     }
 }

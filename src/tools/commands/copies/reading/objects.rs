@@ -13,31 +13,48 @@ const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How far to look for the end of the next object.
 const LOOK_AHEAD_BYTES: usize = 4 * 1024;
 
-/// Reads the beginning of a source. Returns the whole source again, and whether it needs [`Objects`].
-pub(super) fn inspect(mut source: impl Read + Send + 'static) -> io::Result<(Box<dyn Read + Send>, bool)> {
+/// What the first bytes of a source show.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Shape {
+    /// An object on each line, or nothing.
+    Lines,
+    /// It needs [`Objects`].
+    Objects,
+    /// It is no JSON.
+    Other,
+}
+
+/// Reads the beginning of a source. Returns the whole source again.
+pub(super) fn inspect(mut source: impl Read + Send + 'static) -> io::Result<(Box<dyn Read + Send>, Shape)> {
     let mut head = Vec::new();
-    let has_objects = loop {
-        if let Some(has_objects) = begins_with_objects(&head) {
-            break has_objects;
+    let shape = loop {
+        if let Some(shape) = shape_of(&head) {
+            break shape;
         }
         let mut more = [0; 512];
         let length = source.read(&mut more)?;
         if length == 0 || head.len() > HEAD_BYTES_MAX {
-            break false;
+            break Shape::Lines;
         }
         head.extend_from_slice(&more[..length]);
     };
-    Ok((Box::new(io::Cursor::new(head).chain(source)), has_objects))
+    Ok((Box::new(io::Cursor::new(head).chain(source)), shape))
 }
 
 /// `None`: more bytes are needed.
-fn begins_with_objects(head: &[u8]) -> Option<bool> {
+fn shape_of(head: &[u8]) -> Option<Shape> {
     let mut bytes = head.iter().skip_while(|byte| SKIPPED.contains(byte));
-    match bytes.next()? {
-        b'[' => Some(true),
-        b'{' => bytes.find(|byte| !b" \t".contains(byte)).map(|byte| b"\r\n".contains(byte)),
-        _ => Some(false),
+    let first = bytes.next()?;
+    if !b"[{".contains(first) {
+        return Some(Shape::Other);
     }
+
+    Some(match (first, bytes.find(|byte| !b" \t".contains(byte))?) {
+        (b'[', b'{' | b'[' | b']' | b'"') | (_, b'\r' | b'\n') => Shape::Objects,
+        // The title or the header of a table can begin with a bracket.
+        (b'[', _) => Shape::Other,
+        _ => Shape::Lines,
+    })
 }
 
 /// The objects of a source, numbered from 1.
@@ -140,8 +157,8 @@ mod tests {
     use super::*;
 
     fn objects(text: &'static str) -> Result<String, String> {
-        let (source, has_objects) = inspect(text.as_bytes()).unwrap();
-        assert!(has_objects, "{text}");
+        let (source, shape) = inspect(text.as_bytes()).unwrap();
+        assert_eq!(shape, Shape::Objects, "{text}");
         let mut objects = Objects::new(source);
         let mut all = String::new();
         while let Some((number, _, text)) = objects.next().map_err(|error| error.to_string())? {
@@ -155,7 +172,8 @@ mod tests {
         assert_eq!(objects(r#" [{"a":"}\"]"}, {"b":[{}]}]"#).unwrap(), r#"1{"a":"}\"]"}2{"b":[{}]}"#);
         assert_eq!(objects("[{}]\r\n\u{feff}[\r\n{}\r\n][]").unwrap(), "1{}2{}");
         assert_eq!(objects("{ \n}\n{\n}").unwrap(), "1{ \n}2{\n}");
-        assert!(!inspect(&b"{ \"key\":1}\n"[..]).unwrap().1);
+        assert_eq!(inspect(&b"{ \"key\":1}\n"[..]).unwrap().1, Shape::Lines);
+        assert_eq!(inspect(&b"[id],[name]\n"[..]).unwrap().1, Shape::Other);
     }
 
     #[test]

@@ -1,0 +1,15 @@
+//! Reads the input of an import: records in JSON, or the rows of a table.
+//!
+//! The reader holds one line or row in memory. `revert` uses it too, to recognize the writes of an import.
+
+mod lines;
+mod objects;
+mod columns;
+mod template;
+mod cells;
+pub mod format;
+mod header;
+mod window;
+mod table;
+pub mod advice;
+pub mod items;

@@ -1,0 +1,149 @@
+//! The options of `quorate import`, and the commands that its messages suggest.
+
+use std::path::Path;
+
+use clap::Args;
+
+use quorate_base::types::Timestamp;
+use quorate_base::types::command::shell_word;
+use quorate_base::types::keyspace::KeyspaceName;
+
+use crate::commands::common::context::Context;
+use crate::commands::common::text;
+use crate::commands::copies::reading::advice::Advisor;
+use crate::commands::copies::reading::format::FormatArgs;
+
+#[derive(Debug, Clone, Args)]
+#[command(after_help = "\
+With --key, the file is a table with commas, semicolons or tabs, or has JSON objects with any members.
+The header of a table is the first line with the named columns, in any letter case. Cells stay text.
+If rows share a key, the last one is stored. A file is UTF-8 or UTF-16, and is checked first.
+
+--sync reads and compares the whole input before it writes, with a temporary file in TMPDIR. It
+deletes last. Deletions need --yes after a pipe, above a tenth of the keys, and if a changed last row
+has no line end. A key that a client changes meanwhile is skipped and named, and the exit code is 1.
+
+Without --key, the file is JSON Lines, with one object on each line:
+  {\"key\": TEXT, \"value\": TEXT}
+Binary data is base64 in key_base64 and value_base64 instead. Import reads the output of `export`,
+`scan -o json` and `get -o json`. It also reads an array of such objects, and objects over several
+lines; each of them then counts as a line. A key can be a whole number.
+
+Keyspaces that the file defines are created if they are missing. With --keyspace,
+keys are relative to the keyspace, as `export --keyspace` writes them.
+
+Keys of etcd clients are imported as by a restore: into a cluster whose etcd API was not used yet, and
+the API answers UNAVAILABLE until the end. --without-etcd leaves them out.
+
+Each request is retried for up to --timeout (60s), and for four minutes while the cluster is overloaded.
+After an error, the command exits with 1, 2 or 3 and prints the command that continues the import.
+Storing a record twice is harmless.
+
+Standard error has the command that undoes the import; with -o json, it is the field undo. That
+command needs the same input, and keeps what clients have written since.
+
+Example:
+  quorate import products.csv --key 'product/{sku}' --sync product/
+  quorate import prices.tsv --key 'price/{shop}/{sku}' --value price
+  quorate import users.jsonl --dry-run
+  quorate import users.jsonl
+  quorate import orders.jsonl --keyspace orders
+  quorate import users.jsonl --from-line 1201
+  zcat users.jsonl.gz | quorate import -")]
+pub struct ImportArgs {
+    /// File to read; - reads standard input
+    pub(super) file: String,
+    #[command(flatten)]
+    pub(super) format: FormatArgs,
+    /// Make the keys with this prefix equal to the file: write only those that differ, and delete the others
+    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["from_line", "in_flight", "rate"])]
+    pub(super) sync: Option<String>,
+    /// Let --sync delete keys although the input may be cut off
+    #[arg(long, short, requires = "sync")]
+    pub(super) yes: bool,
+    /// Store the records in this keyspace
+    #[arg(long, value_name = "NAME")]
+    pub(super) keyspace: Option<KeyspaceName>,
+    /// Leave out the keys of etcd clients
+    #[arg(long)]
+    pub(super) without_etcd: bool,
+    /// Maximum number of records that are being stored at the same time
+    #[arg(long, value_name = "N", default_value_t = 16_384, value_parser = clap::value_parser!(u64).range(1..=65_536))]
+    pub(super) in_flight: u64,
+    /// Maximum number of records per second
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(super) rate: Option<u64>,
+    /// First line to import, to continue an interrupted import
+    #[arg(long, value_name = "LINE", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(super) from_line: u64,
+    /// The version before the interrupted import, so that one command undoes all its parts
+    #[arg(long, value_name = "VERSION", requires = "from_line")]
+    pub(super) began_after: Option<u64>,
+    /// Count the new, changed and equal keys, but change nothing
+    #[arg(long)]
+    pub(super) dry_run: bool,
+}
+
+impl ImportArgs {
+    /// The same import, with further flags.
+    pub(super) fn command(&self, more: &[(&str, String)], context: &Context) -> String {
+        let flags = [
+            ("keyspace", self.keyspace.as_ref().map(KeyspaceName::to_string)),
+            ("sync", self.sync.clone()),
+            ("rate", self.rate.map(|rate| rate.to_string())),
+        ];
+        let flags = flags.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        let flags: Vec<_> =
+            self.format.flags().into_iter().chain(flags).chain(more.iter().cloned()).collect();
+
+        let switches = [
+            (self.without_etcd, " --without-etcd"),
+            (true, self.format.switches()),
+            (self.dry_run, " --dry-run"),
+            (self.yes, " --yes"),
+        ];
+        let switches: String =
+            switches.into_iter().filter_map(|(is_given, switch)| is_given.then_some(switch)).collect();
+        context.command(&format!("import {}{switches}", shell_word(&self.file)), &flags)
+    }
+
+    /// The same import from this line on. A sync begins again.
+    pub(super) fn continuation(&self, line: u64, context: &Context) -> String {
+        let began_after = self.began_after.map(|version| ("began-after", version.to_string()));
+        let from_line = self.sync.is_none().then(|| ("from-line", line.to_string()));
+        self.command(&Vec::from_iter(began_after.into_iter().chain(from_line)), context)
+    }
+
+    /// Prints and returns the command that undoes the writes after `before`. `until` is not before the last of them.
+    pub(super) fn undo(
+        &self,
+        is_pipe: bool,
+        before: Timestamp,
+        until: Option<Timestamp>,
+        context: &Context,
+    ) -> String {
+        let mut flags = Vec::from_iter(self.keyspace.iter().map(|name| ("keyspace", name.to_string())));
+        flags.extend(self.sync.clone().filter(|prefix| !prefix.is_empty()).map(|prefix| ("prefix", prefix)));
+        flags.push(("undo-import", if is_pipe { "-".to_owned() } else { self.file.clone() }));
+        flags.extend(self.format.flags());
+        flags.push(("to", text::timestamp(before)));
+        flags.extend(until.map(|until| ("until", text::timestamp(until))));
+
+        let synced = if self.sync.is_some() { " --synced" } else { "" };
+        let undo = context.command(&format!("revert{synced}{}", self.format.switches()), &flags);
+        let how = if is_pipe { ", pipe the same input into" } else { "" };
+        context.note(&format!("to undo the import{how}: {undo}"));
+        undo
+    }
+
+    pub(super) fn advisor(&self, context: &Context) -> Advisor {
+        let stem =
+            Path::new(&self.file).file_stem().and_then(|stem| stem.to_str()).filter(|stem| *stem != "-");
+        let prefix = match (&self.sync, &self.keyspace) {
+            (Some(prefix), _) => prefix.clone(),
+            (None, Some(_)) => String::new(),
+            (None, None) => format!("{}/", stem.unwrap_or("row")),
+        };
+        Advisor { command: self.command(&[], context), prefix }
+    }
+}

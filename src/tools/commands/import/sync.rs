@@ -1,0 +1,308 @@
+//! `quorate import --sync`: makes the keys below a prefix equal to the input.
+//!
+//! It sorts the whole input and compares it with the cluster before its first write. Then it writes as a revert does, so a key
+//! that a client has changed since the start stays as it is. Deletions come last.
+
+use std::cell::RefCell;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use serde_json::{Value as Json, json};
+
+use quorate_base::types::keyspace::{Definition, Layout};
+use quorate_base::types::request::KeyVersion;
+use quorate_base::types::{Key, KeyRange, Timestamp};
+use quorate_client::Kv;
+
+use crate::backup::hold::Hold;
+use crate::commands::common::context::{Context, until_interrupted};
+use crate::commands::common::environment::temporary_directory;
+use crate::commands::common::failure::Failure;
+use crate::commands::common::progress::Progress;
+use crate::commands::common::render::counted;
+use crate::commands::common::text;
+use crate::commands::copies::backup_common::with_ticks;
+use crate::commands::copies::reading::items::Ending;
+use crate::commands::import::args::ImportArgs;
+use crate::commands::import::source::{Input, Records};
+use crate::commands::import::tally::repeated_rows;
+use crate::commands::past::revert::keyspaces;
+use crate::commands::past::revert_report::{Report, Totals};
+use crate::commands::past::revert_writes::{Pass, check_writes, write};
+use crate::commands::past::selection::Selection;
+use crate::revert::{Action, Comparison, Counts, Plan, Sorter, Writer, compare, state_at, sync_difference};
+
+/// Deleting more than this part (1/n) of the keys needs `--yes`.
+const DELETED_PART: u64 = 10;
+/// The keys to delete that a refusal or a dry run names.
+const NAMED_MAX: u64 = 10;
+const PASSES: [Pass; 2] = [|it| it.action() != Action::Delete, |it| it.action() == Action::Delete];
+
+pub(super) struct Reload<'a> {
+    args: &'a ImportArgs,
+    prefix: &'a str,
+    selection: Selection,
+    kv: Kv,
+    /// Later writes of clients are kept.
+    began: Timestamp,
+    context: &'a Context,
+}
+
+/// The input, in the order of its keys.
+struct SortedInput {
+    sorter: Sorter,
+    rows: u64,
+    last_key: Option<Key>,
+}
+
+/// What the comparison has seen.
+#[derive(Debug, Default)]
+struct Survey {
+    is_pipe: bool,
+    /// The keys of the input, and those in the cluster.
+    wanted: u64,
+    present: u64,
+    /// Rows whose key is that of an earlier one.
+    repeated: u64,
+    /// The last row has no line end, and differs from the cluster.
+    may_end_within_row: bool,
+}
+
+impl<'a> Reload<'a> {
+    /// Call it before the input is read.
+    pub(super) async fn begin(
+        args: &'a ImportArgs,
+        prefix: &'a str,
+        kv: Kv,
+        context: &'a Context,
+    ) -> Result<Self, Failure> {
+        let known = keyspaces(args.keyspace.is_some(), context).await?;
+        let selection =
+            Selection::new(KeyRange::of_prefix(prefix.as_bytes()), args.keyspace.as_ref(), &known)?;
+        if selection.keyspace.is_none() {
+            check_no_hash_keyspace(&selection.stored, &known)?;
+        }
+
+        let began = kv.now(selection.stored.clone()).await?;
+        Ok(Reload { args, prefix, selection, kv, began, context })
+    }
+
+    pub(super) async fn run(&self, input: Input<'_>) -> Result<(), Failure> {
+        let (comparison, survey, writer) = self.prepare(input).await.map_err(Failure::without_effect)?;
+        let Comparison { mut plan, left_out, .. } = comparison;
+        let report = Report { selection: &self.selection, to: self.began, left_out, context: self.context };
+        report.note_left_out(" because of its short time to live");
+
+        let doubt = survey.doubt(plan.counts().deleted).filter(|_| !self.args.yes);
+        if self.args.dry_run || doubt.is_some() {
+            self.name_deletions(&mut plan)?;
+        }
+        if self.args.dry_run {
+            if let Some(doubt) = doubt {
+                self.context.note(&format!("the import would need --yes: {doubt}"));
+            }
+            return self.print_preview(plan.counts(), &survey);
+        }
+        if let Some(doubt) = doubt {
+            let command = ImportArgs { yes: true, ..self.args.clone() }.command(&[], self.context);
+            return Err(Failure::bad_input(format!(
+                "{doubt}; nothing was changed; if the input is complete: {command}"
+            )));
+        }
+
+        check_writes(&mut plan, &writer, self.context).await.map_err(Failure::without_effect)?;
+        self.carry_out(plan, &writer, &report, &survey).await
+    }
+
+    async fn prepare(&self, input: Input<'_>) -> Result<(Comparison, Survey, Writer), Failure> {
+        let is_pipe = input.bytes_total.is_none();
+        let mut progress = Progress::start(&self.context.environment, "read", input.bytes_total);
+        let (sorted, reader) = input.consume(self.context, |records| self.sort(records, &mut progress)).await;
+        progress.clear();
+        let sorted = sorted?;
+        let ending = reader.ending().await?;
+
+        let now = self.kv.now(self.selection.stored.clone()).await?;
+        let writer = Writer::new(self.kv.clone(), self.context.admin()?, now, Some(self.began));
+        let (comparison, survey) = self.compare(sorted, ending, now).await?;
+        Ok((comparison, Survey { is_pipe, ..survey }, writer))
+    }
+
+    async fn sort(&self, mut records: Records, progress: &mut Progress<'_>) -> Result<SortedInput, Failure> {
+        let mut sorter = Sorter::new(temporary_directory());
+        let mut last_key = None;
+        let parts = self.selection.parts();
+        while let Some(item) = records.recv().await {
+            let record =
+                item.content.map_err(|failure| failure.with_context(format!("line {}", item.line)))?;
+            if !parts.iter().any(|part| part.contains(&record.key)) || !self.selection.contains(&record.key) {
+                let key = text::shown(&self.selection.user_key(&record.key));
+                let prefix = text::shown(self.prefix.as_bytes());
+                return Err(Failure::bad_input(format!(
+                    "line {}: key {key} is outside of --sync {prefix}",
+                    item.line
+                )));
+            }
+
+            last_key = Some(record.key.clone());
+            sorter.add(record.key, record.value, record.ttl)?;
+            progress.advance(1, item.bytes);
+        }
+        Ok(SortedInput { sorter, rows: progress.records(), last_key })
+    }
+
+    async fn compare(
+        &self,
+        input: SortedInput,
+        ending: Ending,
+        now: Timestamp,
+    ) -> Result<(Comparison, Survey), Failure> {
+        let progress = RefCell::new(Progress::start(&self.context.environment, "compared", None));
+        let select = |mut batch: Vec<KeyVersion>| {
+            batch.retain(|record| self.selection.contains(&record.key));
+            progress.borrow_mut().advance(batch.len() as u64, batch.iter().map(|it| it.bytes() as u64).sum());
+            batch
+        };
+        let present = stream::iter(self.selection.parts()).flat_map(|part| state_at(&self.kv, part, now));
+        let wanted = stream::iter(input.sorter.into_sorted()?).map_ok(|record| vec![record]);
+
+        let mut survey = Survey::default();
+        let unended_key = input.last_key.filter(|_| ending == Ending::WithinRow);
+        let difference = |wanted: Option<KeyVersion>, present: Option<KeyVersion>| {
+            survey.add(wanted.as_ref(), present.as_ref(), unended_key.as_ref());
+            sync_difference(wanted, present)
+        };
+
+        let plan = Plan::new(temporary_directory());
+        let comparing =
+            compare::<Failure>(wanted.err_into(), present.map_ok(select).err_into(), difference, plan);
+        let comparing =
+            Hold::if_possible(self.context.snapshots()?, &self.selection.stored, self.began, comparing);
+        let comparison = with_ticks(comparing, || progress.borrow_mut().advance(0, 0)).await;
+        progress.borrow().clear();
+        Ok((comparison?, Survey { repeated: input.rows - survey.wanted, ..survey }))
+    }
+
+    fn name_deletions(&self, plan: &mut Plan) -> Result<(), Failure> {
+        let mut left = plan.counts().deleted.min(NAMED_MAX) as usize;
+        let mut batches = plan.batches()?;
+        while left > 0
+            && let Some(batch) = batches.next()
+        {
+            for deletion in batch?.iter().filter(|it| it.action() == Action::Delete).take(left) {
+                self.context
+                    .note(&format!("would delete {}", text::shown(&self.selection.user_key(deletion.key()))));
+                left -= 1;
+            }
+        }
+        Ok(())
+    }
+
+    fn print_preview(&self, counts: Counts, survey: &Survey) -> Result<(), Failure> {
+        let Counts { created, updated, deleted } = counts;
+        let equal = survey.equal(counts);
+        let line = format!(
+            "keys to import: {created} new, {updated} changed, {equal} equal, {deleted} to delete{}; nothing was imported",
+            repeated_rows(survey.repeated)
+        );
+        self.context.print_result(survey.object(counts, equal), &line)
+    }
+
+    async fn carry_out(
+        &self,
+        mut plan: Plan,
+        writer: &Writer,
+        report: &Report<'_>,
+        survey: &Survey,
+    ) -> Result<(), Failure> {
+        let planned = plan.counts();
+        let writing = write(&mut plan, &PASSES, "wrote at least", writer, report, Totals::default());
+        let writing =
+            Hold::if_possible(self.context.snapshots()?, &self.selection.stored, self.began, writing);
+        let totals = until_interrupted(writing).await;
+
+        // After a failure, a write without an answer can still be applied.
+        let until = if totals.is_ok() { self.kv.now(self.selection.stored.clone()).await.ok() } else { None };
+        let undo =
+            (planned.total() > 0).then(|| self.args.undo(survey.is_pipe, self.began, until, self.context));
+        let again = format!("to begin again: {}", self.args.command(&[], self.context));
+        let totals = totals.map_err(|failure| failure.unfinished("import", &again))?;
+
+        self.print_result(&totals, survey.equal(planned), survey, undo)?;
+        if totals.skipped > 0 {
+            let keys = counted(totals.skipped, "key");
+            let reason = format!(
+                "skipped {keys} that clients have changed since the import began; all others are as in the input"
+            );
+            return Err(Failure::error(reason).with_kind("KEYS_SKIPPED"));
+        }
+        Ok(())
+    }
+
+    fn print_result(
+        &self,
+        totals: &Totals,
+        equal: u64,
+        survey: &Survey,
+        undo: Option<String>,
+    ) -> Result<(), Failure> {
+        let mut object = survey.object(totals.counts, equal);
+        object["skipped"] = totals.skipped.into();
+        object["before"] = text::timestamp(self.began).into();
+        object["undo"] = undo.into();
+
+        let Counts { created, updated, deleted } = totals.counts;
+        let repeated = repeated_rows(survey.repeated);
+        let line = format!(
+            "synchronized: {created} new, {updated} changed, {equal} equal, {deleted} deleted{repeated}"
+        );
+        self.context.print_result(object, &line)?;
+        self.context.environment.flush()
+    }
+}
+
+impl Survey {
+    fn add(&mut self, wanted: Option<&KeyVersion>, present: Option<&KeyVersion>, unended_key: Option<&Key>) {
+        self.wanted += u64::from(wanted.is_some());
+        self.present += u64::from(present.is_some());
+        if let Some(last) = wanted.filter(|wanted| Some(&wanted.key) == unended_key) {
+            self.may_end_within_row = present.is_none_or(|present| present.value != last.value);
+        }
+    }
+
+    fn equal(&self, planned: Counts) -> u64 {
+        self.wanted - planned.created - planned.updated
+    }
+
+    /// Why the input may be cut off, so that these deletions need `--yes`.
+    fn doubt(&self, deleted: u64) -> Option<String> {
+        let cause = if deleted == 0 {
+            return None;
+        } else if deleted * DELETED_PART > self.present {
+            "which is more than a tenth"
+        } else if self.is_pipe {
+            "and a pipe does not show whether its writer has failed"
+        } else if self.may_end_within_row {
+            "and its last row has no line end, as if it were cut off"
+        } else {
+            return None;
+        };
+        Some(format!("the input lacks {deleted} of {}, {cause}", counted(self.present, "key")))
+    }
+
+    fn object(&self, Counts { created, updated, deleted }: Counts, equal: u64) -> Json {
+        json!({ "new": created, "changed": updated, "equal": equal, "deleted": deleted, "repeated": self.repeated })
+    }
+}
+
+/// Its stored keys begin with a bucket, so none of them would be in the input.
+fn check_no_hash_keyspace(range: &KeyRange, known: &[Definition]) -> Result<(), Failure> {
+    let mut keyspaces = known.iter().filter(|it| !it.retired).map(|it| &it.keyspace);
+    match keyspaces.find(|it| matches!(it.layout, Layout::Hash(_)) && it.reaches_into(range)) {
+        None => Ok(()),
+        Some(keyspace) => Err(Failure::bad_input(format!(
+            "the prefix of --sync reaches into the hash keyspace {name}; to import its keys, use --keyspace {name}, with keys and a \
+             prefix within it",
+            name = keyspace.name
+        ))),
+    }
+}
