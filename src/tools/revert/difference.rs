@@ -254,4 +254,19 @@ pub(super) mod tests {
             assert_eq!(found, [by_default, with_short_lived], "from {present:?} to {earlier:?}");
         }
     }
+
+    #[test]
+    fn a_sync_rewrites_keys_with_a_time_to_live_and_deletes_no_lock() {
+        for (wanted, present, expected) in [
+            ("a@0", "a@990", "none"),
+            ("a@0", "a@990+5000", "update a"),
+            ("a@0+5000", "a@990", "update a"),
+            ("a@0+5000", "a@990+5000", "update a"),
+            ("", "a@990+5000", "delete"),
+            ("", "a@990+600", "MayBeLock"),
+        ] {
+            let found = described(sync_difference(version(wanted), version(present)));
+            assert_eq!(found, expected, "from {present:?} to {wanted:?}");
+        }
+    }
 }

@@ -60,13 +60,13 @@ async fn rows_become_objects_or_one_of_their_columns() {
         (object, &[], &format!("p/007 {object}")),
         (&format!("[{object}]"), &["--value", "price"], "p/007 1.10"),
     ] {
-        let cluster = Cluster::new();
-        let result =
-            InputFile::new(content).import(&cluster, &[&["--key", "p/{sku}"], options].concat()).await;
+        let (cluster, file) = (Cluster::new(), InputFile::new(content));
+        let result = file.import(&cluster, &[&["--key", "p/{sku}"], options].concat()).await;
         assert_eq!(texts(&cluster), [expected], "{}", result.err);
 
-        run_words(&cluster, &printed_command(&result.err, "to undo").unwrap(), &["--yes"], "").await;
-        assert!(texts(&cluster).is_empty(), "{}", result.err);
+        let undo = printed_command(&result.err, "to undo").unwrap();
+        let undone = run_words(&cluster, &undo, &["--yes"], "").await;
+        assert!(texts(&cluster).is_empty(), "{}", undone.err);
     }
 }
 
@@ -167,24 +167,21 @@ async fn an_export_of_consul_can_have_one_namespace() {
 #[tokio::test]
 async fn a_sync_writes_only_the_differences_and_its_undo_restores_them() {
     let cluster = catalog();
-    run_command(&cluster, &["put", "p/13", "10", "--ttl", "1h"]).await;
-    run_command(&cluster, &["put", "p/lock", "held", "--ttl", "10s"]).await;
     let (before, versions_before) = (texts(&cluster), versions(&cluster));
 
     let file = InputFile::new(&(table(11..41).replace("20,10", "20,11") + "21,99\n21,10\n"));
     let preview = file.import(&cluster, &[&SYNC[..], &["--dry-run"]].concat()).await;
     assert!(
-        preview.out().starts_with("keys to import: 1 new, 2 changed, 27 equal, 1 to delete"),
+        preview.out().starts_with("keys to import: 1 new, 1 changed, 28 equal, 1 to delete"),
         "{preview:?}"
     );
     assert_eq!(versions(&cluster), versions_before);
 
     let result = file.import(&cluster, &SYNC).await;
-    assert!(result.out().starts_with("synchronized: 1 new, 2 changed, 27 equal, 1 deleted"), "{result:?}");
-    assert!(result.err.contains("left out p/lock"), "{}", result.err);
+    assert!(result.out().starts_with("synchronized: 1 new, 1 changed, 28 equal, 1 deleted"), "{result:?}");
     let mut written = versions(&cluster);
     written.retain(|key, version| versions_before.get(key) != Some(version));
-    assert_eq!(Vec::from_iter(written.into_keys()), [b"p/13", b"p/20", b"p/40"]);
+    assert_eq!(Vec::from_iter(written.into_keys()), [b"p/20", b"p/40"]);
 
     let undone = run_words(&cluster, &printed_command(&result.err, "to undo").unwrap(), &["--yes"], "").await;
     assert_eq!(texts(&cluster), before, "{undone:?}");
@@ -226,8 +223,9 @@ async fn a_sync_that_fails_deletes_nothing() {
         assert!(refused.code == 3 && refused.err.contains(reason), "{}", refused.err);
     }
 
-    cluster.state().puts_left = Some(0);
-    let stopped = InputFile::new(&table(11..41)).import(&cluster, &SYNC).await;
+    // Enough for the check of rights and for the deletion, but not for the two new keys.
+    cluster.state().puts_left = Some(2);
+    let stopped = InputFile::new(&table(11..42)).import(&cluster, &SYNC).await;
     assert!(stopped.err.contains("to begin again"), "{}", stopped.err);
     assert!(texts(&cluster).contains(&"p/10 10".to_owned()));
 }
