@@ -12,6 +12,7 @@ use quorate::types::request::Operation;
 use quorate::types::{Key, KeyRange, Timestamp};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value as Json;
+use tokio::io::AsyncWriteExt;
 use tokio::process::Child;
 use tokio::time::timeout;
 
@@ -186,6 +187,26 @@ impl Halfway {
     fn signal(&self, signal: Signal) {
         kill_process(Pid::from_raw(self.process.id().unwrap() as i32).unwrap(), signal).unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_that_gets_sigterm_prints_its_undo() {
+    let rig = start(1).await;
+    let node = &rig.endpoints();
+    let mut import = support::command(node, "import -");
+    let mut import = import.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut input = import.stdin.take().unwrap();
+
+    // The second write begins after the answer to the first one.
+    for key in ["a", "b"] {
+        input.write_all(format!("{{\"key\":\"{key}\",\"value\":\"1\"}}\n").as_bytes()).await.unwrap();
+        let scan = format!("scan --prefix {key}");
+        support::until("the key is stored", async || !run(node, &scan).await.is_empty()).await;
+    }
+    kill_process(Pid::from_raw(import.id().unwrap() as i32).unwrap(), Signal::TERM).unwrap();
+
+    let error = String::from_utf8(import.wait_with_output().await.unwrap().stderr).unwrap();
+    assert!(error.contains("to undo") && error.contains("to continue"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

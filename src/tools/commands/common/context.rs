@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use serde_json::Value as Json;
+use tokio::signal::unix::{SignalKind, signal};
 
 use quorate_api::error::Error;
 use quorate_base::types::ClusterId;
@@ -25,6 +26,26 @@ pub async fn until_interrupted<T>(part: impl Future<Output = Result<T, Failure>>
         biased;
         Ok(()) = tokio::signal::ctrl_c() => Err(Failure::error("interrupted")),
         done = part => done,
+    }
+}
+
+/// The same, but also until SIGTERM, with which schedulers stop a job. It is for the last part of a command that prints an undo,
+/// since that signal no longer ends the process afterward.
+pub async fn until_stopped<T>(part: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    tokio::select! {
+        biased;
+        Ok(()) = stop_signal() => Err(Failure::error("interrupted")),
+        done = part => done,
+    }
+}
+
+/// Waits for Ctrl-C or SIGTERM.
+pub async fn stop_signal() -> std::io::Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        biased;
+        result = tokio::signal::ctrl_c() => result,
+        _ = terminate.recv() => Ok(()),
     }
 }
 

@@ -18,7 +18,7 @@ use quorate_client::Kv;
 use quorate_client::kv::{Outcome, WriteOptions};
 
 use crate::backup::restorer::DELETION_STEP_KEYS;
-use crate::commands::common::context::{Context, until_interrupted};
+use crate::commands::common::context::{Context, until_stopped};
 use crate::commands::common::environment::temporary_directory;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::counted;
@@ -235,7 +235,7 @@ async fn delete_until_interrupted(
     deletion: &RefCell<Deletion>,
 ) -> Result<(), Failure> {
     let mut deleting = pin!(delete_in_steps(kv, range, deadline, deletion));
-    let interruption = match until_interrupted(deleting.as_mut().map(Ok)).await {
+    let interruption = match until_stopped(deleting.as_mut().map(Ok)).await {
         Ok(done) => return done,
         Err(interruption) => interruption,
     };

@@ -19,7 +19,7 @@ use quorate_client::Kv;
 use quorate_client::batches::{Batch, Batches, Entry};
 use quorate_client::kv::{Outcome, WriteOptions};
 
-use crate::commands::common::context::Context;
+use crate::commands::common::context::{Context, stop_signal};
 use crate::commands::common::failure::{EXIT_ERROR, Failure};
 use crate::commands::common::progress::Progress;
 use crate::commands::common::records::Record;
@@ -159,7 +159,7 @@ impl<'a> Import<'a> {
 
     /// Runs until all records are stored or, after an error, until all writes have ended.
     pub(super) async fn run(&mut self, mut items: Records) {
-        let mut interrupt = Box::pin(tokio::signal::ctrl_c());
+        let mut interrupt = Box::pin(stop_signal());
         let mut ticks = interval(TICK_INTERVAL);
         let mut ended = false;
         loop {

@@ -8,7 +8,7 @@ use quorate_base::types::{KeyRange, Timestamp};
 
 use crate::backup::hold::Hold;
 use crate::commands::admin::cluster::NODE_DEADLINE;
-use crate::commands::common::context::{Context, until_interrupted};
+use crate::commands::common::context::{Context, until_stopped};
 use crate::commands::common::environment::temporary_directory;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::moment::{Moment, Purpose};
@@ -208,7 +208,7 @@ async fn carry_out(
         let writing = write(&mut plan, &PASSES, "reverted at least", writer, report, totals);
         Hold::if_possible(context.snapshots()?, &report.selection.stored, before, writing).await
     };
-    let totals = until_interrupted(writing).await;
+    let totals = until_stopped(writing).await;
     let printed = totals.as_ref().map_or(Ok(()), |totals| report.print_result(totals, before));
     context.note(&args.undo_advice(before, context));
 
