@@ -56,7 +56,7 @@ pub enum Command {
     History(history::HistoryArgs),
     /// Undo a mistake: give keys the values that they had at an earlier moment
     Revert(Box<revert::RevertArgs>),
-    /// Import records from a JSON file, such as an export
+    /// Import a table (CSV, TSV) or a JSON file, such as an export
     Import(import::ImportArgs),
     /// Export all records, or a range of them, as JSON Lines
     Export(export::ExportArgs),

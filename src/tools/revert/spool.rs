@@ -50,8 +50,7 @@ impl<Row: Serialize + DeserializeOwned> Spool<Row> {
         self.write(&place, &bytes).map_err(|error| {
             let directory = self.directory.display();
             io::Error::other(format!(
-                "write a temporary file in {directory}: {error}; set TMPDIR to a directory with free space, or \
-                 take fewer keys at once, with a longer prefix"
+                "write a temporary file in {directory}: {error}; set TMPDIR to a directory with free space"
             ))
         })?;
         self.places.push(place);

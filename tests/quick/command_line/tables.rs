@@ -203,8 +203,26 @@ async fn a_sync_of_input_that_may_be_cut_off_changes_nothing_without_yes() {
         assert_eq!(texts(&cluster), texts(&catalog()));
 
         let result =
-            run_words(&cluster, &printed_command(&refused.err, "complete").unwrap(), &[], &content).await;
+            run_words(&cluster, &printed_command(&refused.err, "to delete these").unwrap(), &[], &content)
+                .await;
         assert_eq!(texts(&cluster).len(), content.lines().count().max(1), "{result:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_sync_doubts_a_cut_in_an_ignored_column_and_a_short_prefix() {
+    let cluster = catalog();
+    cluster.store("prices", "stay");
+    let before = texts(&cluster);
+
+    let with_notes = table(10..39).replace('\n', ",note\n");
+    for (content, prefix, reason) in [
+        (with_notes.trim_end_matches("te\n"), "p/", "its last row has no line end"),
+        (&table(10..40), "p", "not all of them begin like --key"),
+    ] {
+        let refused = InputFile::new(content).import(&cluster, &[&SYNC[..5], &[prefix]].concat()).await;
+        assert!(refused.code == 3 && refused.err.contains(reason), "{}", refused.err);
+        assert_eq!(texts(&cluster), before);
     }
 }
 

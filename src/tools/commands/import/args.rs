@@ -20,8 +20,9 @@ The header of a table is the first line with the named columns, in any letter ca
 If rows share a key, the last one is stored. A file is UTF-8 or UTF-16, and is checked first.
 
 --sync reads and compares the whole input before it writes, with a temporary file in TMPDIR. It
-deletes last. Deletions need --yes after a pipe, above a tenth of the keys, and if a changed last row
-has no line end. A key that a client changes meanwhile is skipped and named, and the exit code is 1.
+deletes last. Deletions need --yes after a pipe, above a tenth of the keys, if the last row may be cut
+off, and for keys that do not begin like --key. A key that a client changes meanwhile is skipped and
+named, and the exit code is 1. It tries each request for at least a minute, and takes no --rate.
 
 Without --key, the file is JSON Lines, with one object on each line:
   {\"key\": TEXT, \"value\": TEXT}
@@ -58,7 +59,7 @@ pub struct ImportArgs {
     /// Make the keys with this prefix equal to the file: write only those that differ, and delete the others
     #[arg(long, value_name = "PREFIX", conflicts_with_all = ["from_line", "in_flight", "rate"])]
     pub(super) sync: Option<String>,
-    /// Let --sync delete keys although the input may be cut off
+    /// Let --sync delete keys although that may be a mistake
     #[arg(long, short, requires = "sync")]
     pub(super) yes: bool,
     /// Store the records in this keyspace

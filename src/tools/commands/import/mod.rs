@@ -8,6 +8,7 @@ mod source;
 mod tally;
 mod preview;
 mod writes;
+mod survey;
 mod sync;
 
 use std::time::Duration;

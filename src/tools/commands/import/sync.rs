@@ -6,7 +6,6 @@
 use std::cell::RefCell;
 
 use futures::{StreamExt, TryStreamExt, stream};
-use serde_json::{Value as Json, json};
 
 use quorate_base::types::keyspace::{Definition, Layout};
 use quorate_base::types::request::KeyVersion;
@@ -14,25 +13,25 @@ use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_client::Kv;
 
 use crate::backup::hold::Hold;
-use crate::commands::common::context::{Context, until_interrupted};
+use crate::commands::common::context::{Context, until_stopped};
 use crate::commands::common::environment::temporary_directory;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::Progress;
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
 use crate::commands::copies::backup_common::with_ticks;
-use crate::commands::copies::reading::items::Ending;
 use crate::commands::import::args::ImportArgs;
 use crate::commands::import::source::{Input, Records};
+use crate::commands::import::survey::Survey;
 use crate::commands::import::tally::repeated_rows;
 use crate::commands::past::revert::keyspaces;
 use crate::commands::past::revert_report::{Report, Totals};
 use crate::commands::past::revert_writes::{Pass, check_writes, write};
 use crate::commands::past::selection::Selection;
-use crate::revert::{Action, Comparison, Counts, Plan, Sorter, Writer, compare, state_at, sync_difference};
+use crate::revert::{
+    Action, Comparison, Counts, Difference, Plan, Sorter, Writer, compare, state_at, sync_difference,
+};
 
-/// Deleting more than this part (1/n) of the keys needs `--yes`.
-const DELETED_PART: u64 = 10;
 /// The keys to delete that a refusal or a dry run names.
 const NAMED_MAX: u64 = 10;
 const PASSES: [Pass; 2] = [|it| it.action() != Action::Delete, |it| it.action() == Action::Delete];
@@ -52,19 +51,6 @@ struct SortedInput {
     sorter: Sorter,
     rows: u64,
     last_key: Option<Key>,
-}
-
-/// What the comparison has seen.
-#[derive(Debug, Default)]
-struct Survey {
-    is_pipe: bool,
-    /// The keys of the input, and those in the cluster.
-    wanted: u64,
-    present: u64,
-    /// Rows whose key is that of an earlier one.
-    repeated: u64,
-    /// The last row has no line end, and differs from the cluster.
-    may_end_within_row: bool,
 }
 
 impl<'a> Reload<'a> {
@@ -92,6 +78,11 @@ impl<'a> Reload<'a> {
         let report = Report { selection: &self.selection, to: self.began, left_out, context: self.context };
         report.note_left_out(" because of its short time to live");
 
+        if let Some(key) = survey.maybe_cut_key() {
+            let key = text::shown(&self.selection.user_key(key));
+            self.context.note(&format!("warning: the last row has no line end, so {key} may be cut off"));
+        }
+
         let doubt = survey.doubt(plan.counts().deleted).filter(|_| !self.args.yes);
         if self.args.dry_run || doubt.is_some() {
             self.name_deletions(&mut plan)?;
@@ -105,7 +96,7 @@ impl<'a> Reload<'a> {
         if let Some(doubt) = doubt {
             let command = ImportArgs { yes: true, ..self.args.clone() }.command(&[], self.context);
             return Err(Failure::bad_input(format!(
-                "{doubt}; nothing was changed; if the input is complete: {command}"
+                "{doubt}; nothing was changed; to delete these keys: {command}"
             )));
         }
 
@@ -123,8 +114,9 @@ impl<'a> Reload<'a> {
 
         let now = self.kv.now(self.selection.stored.clone()).await?;
         let writer = Writer::new(self.kv.clone(), self.context.admin()?, now, Some(self.began));
-        let (comparison, survey) = self.compare(sorted, ending, now).await?;
-        Ok((comparison, Survey { is_pipe, ..survey }, writer))
+        let mut survey = Survey::new(is_pipe, sorted.rows, sorted.last_key, ending);
+        let comparison = self.compare(sorted.sorter, &mut survey, now).await?;
+        Ok((comparison, survey, writer))
     }
 
     async fn sort(&self, mut records: Records, progress: &mut Progress<'_>) -> Result<SortedInput, Failure> {
@@ -152,10 +144,10 @@ impl<'a> Reload<'a> {
 
     async fn compare(
         &self,
-        input: SortedInput,
-        ending: Ending,
+        input: Sorter,
+        survey: &mut Survey,
         now: Timestamp,
-    ) -> Result<(Comparison, Survey), Failure> {
+    ) -> Result<Comparison, Failure> {
         let progress = RefCell::new(Progress::start(&self.context.environment, "compared", None));
         let select = |mut batch: Vec<KeyVersion>| {
             batch.retain(|record| self.selection.contains(&record.key));
@@ -163,13 +155,16 @@ impl<'a> Reload<'a> {
             batch
         };
         let present = stream::iter(self.selection.parts()).flat_map(|part| state_at(&self.kv, part, now));
-        let wanted = stream::iter(input.sorter.into_sorted()?).map_ok(|record| vec![record]);
+        let wanted = stream::iter(input.into_sorted()?).map_ok(|record| vec![record]);
 
-        let mut survey = Survey::default();
-        let unended_key = input.last_key.filter(|_| ending == Ending::WithinRow);
+        let beginning = self.args.format.key_beginning().as_bytes();
         let difference = |wanted: Option<KeyVersion>, present: Option<KeyVersion>| {
-            survey.add(wanted.as_ref(), present.as_ref(), unended_key.as_ref());
-            sync_difference(wanted, present)
+            survey.add(wanted.as_ref(), present.as_ref());
+            let difference = sync_difference(wanted, present);
+            if let Difference::Replace(planned) = &difference {
+                survey.has_foreign_deletion |= !self.selection.user_key(planned.key()).starts_with(beginning);
+            }
+            difference
         };
 
         let plan = Plan::new(temporary_directory());
@@ -179,7 +174,7 @@ impl<'a> Reload<'a> {
             Hold::if_possible(self.context.snapshots()?, &self.selection.stored, self.began, comparing);
         let comparison = with_ticks(comparing, || progress.borrow_mut().advance(0, 0)).await;
         progress.borrow().clear();
-        Ok((comparison?, Survey { repeated: input.rows - survey.wanted, ..survey }))
+        comparison
     }
 
     fn name_deletions(&self, plan: &mut Plan) -> Result<(), Failure> {
@@ -202,7 +197,7 @@ impl<'a> Reload<'a> {
         let equal = survey.equal(counts);
         let line = format!(
             "keys to import: {created} new, {updated} changed, {equal} equal, {deleted} to delete{}; nothing was imported",
-            repeated_rows(survey.repeated)
+            repeated_rows(survey.repeated())
         );
         self.context.print_result(survey.object(counts, equal), &line)
     }
@@ -218,7 +213,7 @@ impl<'a> Reload<'a> {
         let writing = write(&mut plan, &PASSES, "wrote at least", writer, report, Totals::default());
         let writing =
             Hold::if_possible(self.context.snapshots()?, &self.selection.stored, self.began, writing);
-        let totals = until_interrupted(writing).await;
+        let totals = until_stopped(writing).await;
 
         // After a failure, a write without an answer can still be applied.
         let until = if totals.is_ok() { self.kv.now(self.selection.stored.clone()).await.ok() } else { None };
@@ -231,7 +226,7 @@ impl<'a> Reload<'a> {
         if totals.skipped > 0 {
             let keys = counted(totals.skipped, "key");
             let reason = format!(
-                "skipped {keys} that clients have changed since the import began; all others are as in the input"
+                "skipped {keys} that have changed or expired since the import began; the other differences were written"
             );
             return Err(Failure::error(reason).with_kind("KEYS_SKIPPED"));
         }
@@ -251,46 +246,12 @@ impl<'a> Reload<'a> {
         object["undo"] = undo.into();
 
         let Counts { created, updated, deleted } = totals.counts;
-        let repeated = repeated_rows(survey.repeated);
+        let repeated = repeated_rows(survey.repeated());
         let line = format!(
             "synchronized: {created} new, {updated} changed, {equal} equal, {deleted} deleted{repeated}"
         );
         self.context.print_result(object, &line)?;
         self.context.environment.flush()
-    }
-}
-
-impl Survey {
-    fn add(&mut self, wanted: Option<&KeyVersion>, present: Option<&KeyVersion>, unended_key: Option<&Key>) {
-        self.wanted += u64::from(wanted.is_some());
-        self.present += u64::from(present.is_some());
-        if let Some(last) = wanted.filter(|wanted| Some(&wanted.key) == unended_key) {
-            self.may_end_within_row = present.is_none_or(|present| present.value != last.value);
-        }
-    }
-
-    fn equal(&self, planned: Counts) -> u64 {
-        self.wanted - planned.created - planned.updated
-    }
-
-    /// Why the input may be cut off, so that these deletions need `--yes`.
-    fn doubt(&self, deleted: u64) -> Option<String> {
-        let cause = if deleted == 0 {
-            return None;
-        } else if deleted * DELETED_PART > self.present {
-            "which is more than a tenth"
-        } else if self.is_pipe {
-            "and a pipe does not show whether its writer has failed"
-        } else if self.may_end_within_row {
-            "and its last row has no line end, as if it were cut off"
-        } else {
-            return None;
-        };
-        Some(format!("the input lacks {deleted} of {}, {cause}", counted(self.present, "key")))
-    }
-
-    fn object(&self, Counts { created, updated, deleted }: Counts, equal: u64) -> Json {
-        json!({ "new": created, "changed": updated, "equal": equal, "deleted": deleted, "repeated": self.repeated })
     }
 }
 

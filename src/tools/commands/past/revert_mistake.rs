@@ -210,7 +210,9 @@ pub(super) async fn plan_undo(
 fn not_found(mistake: &Mistake) -> Failure {
     let reason = match mistake {
         Mistake::Deletion { .. } => "none of the selected keys was deleted with these versions",
-        Mistake::Import { .. } => "none of these records was stored at that time",
+        Mistake::Import { .. } => {
+            "none of these records was stored at that time, so the file may have changed"
+        }
     };
     Failure::not_found(format!(
         "{reason}; nothing was changed; to undo all writes since a moment, use `quorate revert --prefix KEY --to MOMENT`"

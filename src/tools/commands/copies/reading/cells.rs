@@ -9,7 +9,7 @@ use clap::ValueEnum;
 use csv::{ByteRecord, Reader, ReaderBuilder};
 
 pub(super) const SEPARATORS: [u8; 3] = [b',', b';', b'\t'];
-/// With fewer commas or semicolons, the lines of a cell can look like rows by chance. One tab is enough.
+/// With fewer commas or semicolons, the lines of a cell can be as wide as rows by chance. One tab is enough.
 const SUSPICIOUS_SEPARATORS: usize = 4;
 
 /// What a quote at the beginning of a cell means.
@@ -76,18 +76,41 @@ pub(super) fn looks_enclosed(cell: &[u8]) -> bool {
 /// Whether each line of a row would be a whole row if its quotes were text, as with `"Best lamp` above `pipe 5"`.
 pub(super) fn looks_like_rows(text: &[u8], separator: u8, width: usize) -> bool {
     let lines = text.split(|byte| b"\r\n".contains(byte)).filter(|line| !line.is_empty());
-    let mut line_count = 0;
+    let mut rows = Vec::new();
     for line in lines {
-        if line.split(|byte| *byte == separator).count() != width {
+        let row: ByteRecord = line.split(|byte| *byte == separator).collect();
+        if row.len() != width {
             return false;
         }
-        line_count += 1;
+        rows.push(row);
     }
 
-    let enclosed_separators = (line_count.max(1) - 1) * (width - 1);
-    if separator == b'\t' {
+    let enclosed_separators = rows.len().saturating_sub(1) * (width - 1);
+    if separator == b'\t' || enclosed_separators == 0 {
         return enclosed_separators > 0;
     }
-    let is_prose = text.windows(2).any(|pair| pair == [separator, b' ']);
-    enclosed_separators >= SUSPICIOUS_SEPARATORS && !is_prose
+    !rows.iter().any(is_prose)
+        && (enclosed_separators >= SUSPICIOUS_SEPARATORS || are_alike(&rows[0], &rows[1]))
+}
+
+/// Whether a separator has a space after it, as in a sentence.
+pub(super) fn is_prose(row: &ByteRecord) -> bool {
+    row.iter().skip(1).any(|cell| cell.starts_with(b" "))
+}
+
+/// Whether two rows have cells of one form in a column, such as `A-17` and `BC-2`.
+pub(super) fn are_alike(one: &ByteRecord, other: &ByteRecord) -> bool {
+    one.iter().zip(other).any(|(one, other)| !one.is_empty() && form(one) == form(other))
+}
+
+/// The cell with `0` for each number, and `a` for each word.
+fn form(cell: &[u8]) -> Vec<u8> {
+    let class = |byte: &u8| match byte {
+        b'0'..=b'9' => b'0',
+        b'a'..=b'z' | b'A'..=b'Z' | 0x80.. => b'a',
+        other => *other,
+    };
+    let mut form: Vec<u8> = cell.iter().map(class).collect();
+    form.dedup();
+    form
 }

@@ -61,6 +61,11 @@ impl FormatArgs {
         self.key_template.is_some()
     }
 
+    /// The text with which all keys of the input begin; empty without a template.
+    pub fn key_beginning(&self) -> &str {
+        self.key_template.as_ref().map_or("", KeyTemplate::beginning)
+    }
+
     /// The options with values, for a suggested command.
     pub fn flags(&self) -> Vec<(&'static str, String)> {
         let flags = [

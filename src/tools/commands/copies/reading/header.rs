@@ -64,6 +64,24 @@ pub(super) fn find(head: &[u8], format: &RowFormat) -> Option<Candidate> {
     })
 }
 
+/// Whether the line directly above the header is no title, as in a sheet that was sorted together with its header.
+pub(super) fn has_row_above(head: &[u8], header: &Candidate, line_end: &str) -> bool {
+    let row_at = |start| Candidate::read(head, start, header.separator, Quotes::Text);
+    let above = line_starts(head).take_while(|start| *start < header.start).last().and_then(row_at);
+    let Some(above) = above.filter(|above| above.end + line_end.len() == header.start) else {
+        return false;
+    };
+
+    let cells = Candidate::read(head, above.start, header.separator, Quotes::Enclose).unwrap_or(above).cells;
+    let filled = cells.iter().filter(|cell| !cell.is_empty()).count();
+    if cells.len() != header.cells.len() || filled <= (cells.len() / 2).max(1) || cells::is_prose(&cells) {
+        return false;
+    }
+
+    let below = line_starts(head).find(|start| *start > header.end).and_then(row_at);
+    below.is_none_or(|below| cells::are_alike(&cells, &below.cells))
+}
+
 /// Why [`find`] has found nothing.
 pub(super) fn not_found(head: &[u8], format: &RowFormat) -> String {
     // The last character may be incomplete.
@@ -126,6 +144,8 @@ pub(super) struct Header {
     width_min: usize,
     key_columns: Vec<usize>,
     value_column: Option<usize>,
+    /// Each separator has a space after it, which is then no part of a cell.
+    has_spaces: bool,
 }
 
 impl Header {
@@ -148,11 +168,18 @@ impl Header {
         let member = |name: &&str| (!name.is_empty()).then(|| format!("{}:", serde_json::Value::from(*name)));
         let members: Vec<Option<String>> = names.iter().map(member).collect();
         let width_min = members.iter().rposition(Option::is_some).map_or(0, |last| last + 1);
-        Ok(Header { format, members, width_min, key_columns, value_column })
+        let has_spaces = row.cells.iter().skip(1).all(|cell| cell.starts_with(b" "));
+        Ok(Header { format, members, width_min, key_columns, value_column, has_spaces })
     }
 
     pub(super) fn width(&self) -> usize {
         self.members.len()
+    }
+
+    /// Whether a row's last cell is a part of its key or value.
+    pub(super) fn stores_last_cell(&self) -> bool {
+        let last = self.width_min - 1;
+        self.value_column.is_none_or(|column| column == last) || self.key_columns.contains(&last)
     }
 
     pub(super) fn record(&self, cells: &ByteRecord) -> Result<Record, String> {
@@ -160,8 +187,11 @@ impl Header {
             let cells = counted(cells.len() as u64, "cell");
             return Err(format!("the row has {cells}, but the header has {}", self.width()));
         }
-        let cells =
+        let mut cells =
             cells.iter().map(std::str::from_utf8).collect::<Result<Vec<&str>, _>>().map_err(|_| NOT_UTF_8)?;
+        if self.has_spaces {
+            remove_first_spaces(&mut cells[1..])?;
+        }
 
         let key = self.format.key.key(self.key_columns.iter().map(|index| cells[*index]))?;
         let value = match self.value_column {
@@ -189,6 +219,19 @@ impl Header {
         object.push(b'}');
         Ok(object)
     }
+}
+
+fn remove_first_spaces(cells: &mut [&str]) -> Result<(), String> {
+    for cell in cells {
+        let Some(rest) = cell.strip_prefix(' ') else { continue };
+        if cells::looks_enclosed(rest.as_bytes()) {
+            return Err(
+                "a cell in quotes has a space before it; remove the spaces after the separators".to_owned()
+            );
+        }
+        *cell = rest;
+    }
+    Ok(())
 }
 
 fn repeated_name<'a>(names: &[&'a str]) -> Option<&'a str> {

@@ -20,6 +20,8 @@ use crate::commands::copies::reading::lines::Lines;
 use crate::commands::copies::reading::objects::{self, Objects, Shape};
 use crate::commands::copies::reading::table::{Row, Table};
 
+pub use crate::commands::copies::reading::table::Ending;
+
 const BAD_LINES_SHOWN_MAX: usize = 10;
 /// The values of rows repeat the names of the columns, so the rows of one read can need much memory.
 const GROUP_BYTES_MAX: usize = 1024 * 1024;
@@ -57,14 +59,6 @@ pub struct Reading {
     pub from_line: u64,
     pub format: Format,
     pub advisor: Advisor,
-}
-
-/// How the input has ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
-    AfterRecord,
-    /// The last row of a table has no line end, so its last cell may be cut off.
-    WithinRow,
 }
 
 /// Checks all lines of a file. `within` is the keyspace given with `--keyspace`. Blocks while it reads.
@@ -219,10 +213,9 @@ impl Parts {
     }
 
     fn ending(&self) -> Ending {
-        if matches!(self, Parts::Table(table) if table.is_unended) {
-            Ending::WithinRow
-        } else {
-            Ending::AfterRecord
+        match self {
+            Parts::Table(table) => table.ending(),
+            Parts::Lines(_) | Parts::Objects(_) => Ending::AfterRecord,
         }
     }
 }

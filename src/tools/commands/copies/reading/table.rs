@@ -19,6 +19,18 @@ use crate::commands::copies::reading::window::{ROW_BYTES_MAX, Window};
 const HEAD_BYTES_MAX: usize = 1024 * 1024;
 const IF_TEXT: &str = "if the quotes of this file are text, add --quotes text";
 const IF_ENCLOSING: &str = "if they enclose cells, add --quotes enclose";
+const ROW_ABOVE_HEADER: &str = "the line above this header looks like a row; move the header to the top, or put an empty \
+     line below the title";
+
+/// How the input has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ending {
+    AfterRecord,
+    /// The last row of a table has no line end, so its last cell may be cut off.
+    InStoredCell,
+    /// The same, but that cell is no part of the record.
+    InIgnoredCell,
+}
 
 /// A row that is not empty.
 pub(super) struct Row {
@@ -41,7 +53,7 @@ pub(super) struct Table {
     /// The line in which the window begins.
     line: u64,
     /// Whether the last row has no line end, as in a file that is cut off.
-    pub(super) is_unended: bool,
+    is_unended: bool,
 }
 
 /// What is known about the quotes of a table.
@@ -74,6 +86,10 @@ impl Table {
         let head = window.ahead();
         let line_end = line_end_at(&head[row.end..]);
         let line = 1 + count_lines(&head[..row.start], line_end);
+        if header::has_row_above(head, &row, line_end) {
+            return Err(invalid(line, ROW_ABOVE_HEADER));
+        }
+
         let meaning = match format.quotes {
             Some(quotes) => Meaning::Given(quotes),
             None if row.separator != b'\t' => Meaning::Usual,
@@ -123,9 +139,20 @@ impl Table {
         Ok(None)
     }
 
+    /// Call it after the last row.
+    pub(super) fn ending(&self) -> Ending {
+        if !self.is_unended {
+            Ending::AfterRecord
+        } else if self.header.stores_last_cell() {
+            Ending::InStoredCell
+        } else {
+            Ending::InIgnoredCell
+        }
+    }
+
     /// Whether the next row can probably be returned without reading the source.
     pub(super) fn has_buffered_row(&self) -> bool {
-        self.reader.get_ref().ahead().iter().skip_while(|byte| is_line_end(byte)).any(is_line_end)
+        has_whole_line(self.reader.get_ref().ahead())
     }
 
     /// Returns the number of bytes up to the end of the row.
@@ -229,19 +256,30 @@ impl Table {
     }
 }
 
-/// Also reads the line end of the header.
+/// Also reads the line end of the header. Below a title, it reads the next line too.
 fn read_header(window: &mut Window, format: &RowFormat) -> io::Result<Candidate> {
     loop {
         let is_last = !window.fill()? || window.ahead().len() >= HEAD_BYTES_MAX;
         let head = window.ahead();
         match header::find(head, format) {
-            Some(row) if is_last || head[row.end..].iter().any(|byte| *byte != b'\r') => return Ok(row),
+            Some(row) if is_last || is_enough_after(&row, &head[row.end..]) => return Ok(row),
             None if is_last => {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, header::not_found(head, format)));
             }
             Some(_) | None => {}
         }
     }
+}
+
+fn is_enough_after(header: &Candidate, after: &[u8]) -> bool {
+    if header.start <= BYTE_ORDER_MARK.len() {
+        return after.iter().any(|byte| *byte != b'\r');
+    }
+    has_whole_line(after)
+}
+
+fn has_whole_line(text: &[u8]) -> bool {
+    text.iter().skip_while(|byte| is_line_end(byte)).any(is_line_end)
 }
 
 fn line_end_at(text: &[u8]) -> &'static str {

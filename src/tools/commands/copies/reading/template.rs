@@ -24,6 +24,11 @@ impl KeyTemplate {
         &self.columns
     }
 
+    /// The text with which all keys begin.
+    pub(super) fn beginning(&self) -> &str {
+        &self.texts[0]
+    }
+
     /// Takes the cells of [`KeyTemplate::columns`].
     pub(super) fn key<'a>(&self, cells: impl Iterator<Item = &'a str>) -> Result<Key, String> {
         let mut key = self.texts[0].clone();

@@ -46,6 +46,8 @@ fn each_way_to_save_a_table_gives_the_same_records() {
         format!("Catalog, \"spring\n\n{clean}"),
         format!("sep=|\nCatalog||\n||\n{clean}||\n \n"),
         clean.replace("sku|name|price", " sku | name |\"price\""),
+        clean.replace("|name|", "| name| ").replace("|1e5", "| 1e5").replace("||", "| | "),
+        format!("Exported|2027-01-01|08:00\n{clean}"),
         clean.replace("price\n", "price||\n").replace("1e5", "1e5||"),
         clean.replace("1e5\n", "1e5\n\u{feff}sku|name|price\n"),
     ];
@@ -84,6 +86,7 @@ fn an_ambiguous_table_is_refused_unless_the_meaning_of_its_quotes_is_given() {
     for (text, reason, rows_as_text) in [
         ("sku\tname\na\t\"big\nb\tpipe 5\"\n", "line 2: a cell in quotes has several lines", 2),
         ("sku,name,x\na,\"big,1\nb,c,2\nd,5\",3\n", "line 2: a cell in quotes has several lines", 3),
+        ("sku,name\nA-1,\"big\nBC-20,pipe 5\"\n", "line 2: a cell in quotes has several lines", 2),
         (
             "sku\tname\na\t\"x\"\nb\t5\"\n",
             "line 3: quotes enclose a cell in line 2, but are text in line 3",
@@ -103,6 +106,13 @@ fn an_ambiguous_table_is_refused_unless_the_meaning_of_its_quotes_is_given() {
 }
 
 #[test]
+fn lines_of_a_cell_are_no_rows_just_because_they_have_commas() {
+    for text in ["sku,name\n1,\"Main St\nBerlin,DE\"\n", "sku,name\nLamp,\"Nice\nWell, yes\"\n"] {
+        assert_eq!(names(text, None).unwrap().len(), 1);
+    }
+}
+
+#[test]
 fn a_wrong_table_is_refused_with_its_line_and_the_cause() {
     for (text, reason) in [
         (&b"sku,name\na,b\nc,d,\n"[..], "line 3: the row has 3 cells, but the header has 2"),
@@ -112,6 +122,9 @@ fn a_wrong_table_is_refused_with_its_line_and_the_cause() {
         (b"sku,name\na,\"cut\noff", "line 2: a cell begins with a quote, but does not end"),
         (b"sku,name\na,M\xfcller\n", "line 2: the text is not UTF-8"),
         (b",sku\n0,a\n", "line 2: column 1 has text, but no name"),
+        (b"1,a\n2,\"b, c\"\nsku,name\n3,d\n", "line 3: the line above this header looks like a row"),
+        (b"1,a\nsku,name\n", "line 2: the line above this header looks like a row"),
+        (b"sku, name\n1, \"a\"\n", "line 2: a cell in quotes has a space before it"),
         (b"sku,name,name\n", "line 1: two columns have the name `name`"),
         (
             b"Title, today\nid;name;price\n1;a;2,5\n",
