@@ -1,5 +1,5 @@
 # Builds Quorate from source. The machine needs only Docker.
-ARG RUST_IMAGE=rust:1.95-bookworm
+ARG RUST_IMAGE=rust:1.100-bookworm
 
 # The packages with empty sources. This changes only with the manifests, so Docker keeps the compiled dependencies.
 FROM ${RUST_IMAGE} AS outline

@@ -39,13 +39,9 @@ copy_dependencies() {
     local folder
     mkdir -p "$2"
     for folder in debug ${CARGO_BUILD_TARGET:+"$CARGO_BUILD_TARGET/debug"}; do
-        [ -d "$1/$folder/deps" ] || continue
-        mkdir -p "$2/$folder"/{build,deps,.fingerprint}
-        # Programs are the files without an extension.
-        find "$1/$folder/deps" -type f -name '*.*' ! -name '*quorate*' ! -name '*.o' \
-            -exec cp --archive --target-directory "$2/$folder/deps" {} +
-        cp --archive "$1/$folder/build" "$2/$folder"
-        find "$1/$folder/.fingerprint" -mindepth 1 -maxdepth 1 ! -name 'quorate*' \
-            -exec cp --archive --target-directory "$2/$folder/.fingerprint" {} +
+        [ -d "$1/$folder/build" ] || continue
+        mkdir -p "$2/$folder/build"
+        find "$1/$folder/build" -mindepth 1 -maxdepth 1 ! -name 'quorate*' \
+            -exec cp --archive --target-directory "$2/$folder/build" {} +
     done
 }

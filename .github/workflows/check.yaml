@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: 60
     env:
       # The rust-version of Cargo.toml. A later Clippy has further warnings.
-      RUSTUP_TOOLCHAIN: "1.95"
+      RUSTUP_TOOLCHAIN: "1.100"
       # These two save time and disk space.
       CARGO_INCREMENTAL: "0"
       CARGO_PROFILE_DEV_DEBUG: "0"
@@ -39,7 +39,7 @@ jobs:
     runs-on: macos-15
     timeout-minutes: 20
     env:
-      RUSTUP_TOOLCHAIN: "1.95"
+      RUSTUP_TOOLCHAIN: "1.100"
     steps:
       - uses: actions/checkout@v5
         with:

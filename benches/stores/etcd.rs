@@ -51,7 +51,13 @@ impl Etcd {
         snapshot: Option<&Path>,
     ) -> Result<Etcd, Failed> {
         let ports = free_ports(2 * count)?;
-        let nodes = ports.chunks_exact(2).enumerate().map(|(index, ports)| Node::new(index, ports)).collect();
+        let nodes = ports
+            .as_chunks::<2>()
+            .0
+            .iter()
+            .enumerate()
+            .map(|(index, ports)| Node::new(index, ports))
+            .collect();
         let mut etcd = Etcd {
             program: program.to_owned(),
             directory: directory.to_owned(),

@@ -2,7 +2,6 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::fs::Permissions;
 use std::io::Read;
 use std::os::linux::net::SocketAddrExt as _;
@@ -197,7 +196,7 @@ fn known_variables() -> BTreeSet<String> {
 }
 
 /// Tells the service manager once that the node is ready.
-async fn announce_readiness(mut ready: watch::Receiver<bool>, was_ready: &Cell<bool>) -> Infallible {
+async fn announce_readiness(mut ready: watch::Receiver<bool>, was_ready: &Cell<bool>) -> ! {
     was_ready.set(ready.wait_for(|ready| *ready).await.is_ok());
     if was_ready.get()
         && let Err(error) = notify_service_manager()
@@ -299,7 +298,7 @@ impl Stops {
             while self.hangup.recv().await.is_some() {
                 info!("SIGHUP ignored; changed certificates are used without it");
             }
-            std::future::pending::<Infallible>().await
+            std::future::pending::<!>().await
         };
         tokio::select! {
             biased;

@@ -127,7 +127,7 @@ impl Processes {
             has_faults_files: false,
             has_default_cache: false,
         };
-        for (namespace, ports) in namespaces.into_iter().zip(ports.chunks_exact(PORTS)) {
+        for (namespace, ports) in namespaces.into_iter().zip(ports.as_chunks::<PORTS>().0) {
             processes.put(namespace, ports, None)?;
         }
         Ok(processes)

@@ -273,8 +273,8 @@ async fn assert_rebuilt_after(
 /// Checks that all nodes return the same data, each from its own state.
 async fn assert_same_data(rig: &Rig) {
     let mut seen: Vec<Vec<(Bytes, Bytes)>> = Vec::new();
-    for node in 0..3 {
-        let one: Nodes = vec![rig.nodes[node].clone()];
+    for node in &rig.nodes {
+        let one: Nodes = vec![node.clone()];
         let scanned = support::scan(&one, KeyRange::ALL, ReadKind::Follower).await;
         seen.push(scanned.into_iter().map(|item| (item.0, item.1.value)).collect());
     }

@@ -73,7 +73,7 @@ fn cut_a_writer(directory: &Path, mode: &str, round: u64) -> io::Result<(u64, u6
 /// Number of intact records at the start of the file.
 fn whole_records(file: &Path) -> u64 {
     let bytes = fs::read(file).unwrap_or_default();
-    let whole = bytes.chunks_exact(4096).zip(1u64..).take_while(|(record, number)| {
+    let whole = bytes.as_chunks::<4096>().0.iter().zip(1u64..).take_while(|(record, number)| {
         let letter = b'a' + (number % 26) as u8;
         record.iter().all(|byte| *byte == letter)
     });

@@ -49,7 +49,7 @@ fn start_writers(sender: &Arc<Sender>, acknowledged: &Acknowledged) -> Vec<JoinH
     let writer = |number: usize| {
         let (kv, acknowledged) = (Kv::new(Arc::clone(sender)), Arc::clone(acknowledged));
         tokio::spawn(async move {
-            for value in 1u64.. {
+            for value in 1..u64::MAX {
                 let key = format!("{number}/{:02}", value % KEYS);
                 let bytes = Key::from(value.to_string());
                 kv.put(Key::from(key.clone()), bytes, WriteOptions::default()).await.unwrap();
@@ -118,7 +118,7 @@ fn spawn(endpoints: &str, words: &[&str]) -> JoinHandle<Output> {
 }
 
 fn sha256(bytes: &[u8]) -> String {
-    format!("{:x}", Sha256::digest(bytes))
+    Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn json(output: &Output) -> Json {
@@ -183,7 +183,7 @@ pub(crate) fn start_changes(sender: &Arc<Sender>) -> Vec<JoinHandle<()>> {
     let client = |number: usize| {
         let kv = Kv::new(Arc::clone(sender));
         tokio::spawn(async move {
-            for value in 1u64.. {
+            for value in 1..u64::MAX {
                 let key = Key::from(format!("{number}/{:02}", value * value % KEYS));
                 let options = WriteOptions::default();
                 match value % 5 {

@@ -1282,7 +1282,7 @@ async fn synopses_of_manual_pages_show_the_values_of_options() {
     run_command(&Cluster::new(), &["manual-pages", directory.path().to_str().unwrap()]).await;
     let page = std::fs::read_to_string(directory.path().join("quorate-etcd-copy.1")).unwrap();
     let text = [r"\fB", r"\fI", r"\fR", r"\"].iter().fold(page, |text, markup| text.replace(markup, ""));
-    for option in ["] --from URL [", "[--prefix KEY]", "[--finish]"] {
+    for option in ["] --from URL", "[--prefix KEY]", "[--finish]"] {
         assert!(text.contains(option), "{option}: {text}");
     }
 }

@@ -66,7 +66,7 @@ fn generated_code_matches_the_proto_files() {
         let (listed, file) = line.split_once("  ").unwrap();
         let hash = Sha256::digest(fs::read(format!("proto/{file}")).unwrap());
         assert_eq!(
-            format!("{hash:x}"),
+            hash.iter().map(|byte| format!("{byte:02x}")).collect::<String>(),
             listed,
             "proto/{file} has changed: cargo run --manifest-path proto/generate/Cargo.toml"
         );

@@ -1,8 +1,6 @@
 //! The write-ahead log on a simulated disk that loses unsynced data in a power cut. Acknowledged data
 //! survives, removed data does not return, and damage is distinguished from an incomplete last write.
 
-#![expect(clippy::unwrap_used, reason = "a test ends where something is missing")]
-
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::path::Path;

@@ -459,7 +459,11 @@ impl RecordingNode {
             }
             Request::Internal(InternalRequest::LeaseTimes(_, token)) => {
                 let times = vec![quorate::wire::request::TimeLeft { lease: -7, ticks: 9 }];
-                Response::Internal(InternalResponse::LeaseTimes(Some(times).filter(|_| token.0 == 8)))
+                Response::Internal(InternalResponse::LeaseTimes(if token.0 == 8 {
+                    Some(times)
+                } else {
+                    None
+                }))
             }
             Request::Internal(InternalRequest::HoldKeys(_)) => Response::Internal(InternalResponse::HoldKeys),
             Request::Admin(AdminRequest::Recover(request)) => {

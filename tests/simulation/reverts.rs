@@ -39,7 +39,7 @@ impl Reverts {
         let (mut client, violations) = (JoinSet::new(), Arc::<Mutex<Vec<String>>>::default());
         let (sender, found) = (copies::sender(target, 0), Arc::clone(&violations));
         client.spawn(async move {
-            for round in 0.. {
+            for round in 0..u32::MAX {
                 sleep(PAUSE).await;
                 if let Ok(Some(state)) = revert(&sender, round).await
                     && state != EXPECTED

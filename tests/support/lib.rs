@@ -207,9 +207,10 @@ pub async fn start_with_api(count: usize) -> Rig {
     Rig::start_with(count, &[], make).await
 }
 
-/// The path of `quorate`. Cargo tells it only to test programs, which it puts into the folder `deps` beside it.
+/// The path of `quorate`. Cargo tells it only to test programs, which it puts below the folder `build` beside it.
 fn program() -> PathBuf {
-    std::env::current_exe().unwrap().parent().unwrap().with_file_name("quorate")
+    let test = std::env::current_exe().unwrap();
+    test.ancestors().find(|folder| folder.ends_with("build")).unwrap().with_file_name("quorate")
 }
 
 /// The program with these words as arguments, as a client of some nodes.

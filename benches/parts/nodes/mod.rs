@@ -115,7 +115,7 @@ async fn compare(stores: &[Store], operation: Operation, args: &Args) -> Result<
     println!();
     Comparison::print_header(&["request", "clients"]);
 
-    let transfer = Some(Operation::Transfer).filter(|_| operation == Operation::Put);
+    let transfer = if operation == Operation::Put { Some(Operation::Transfer) } else { None };
     for operation in [operation].into_iter().chain(transfer) {
         let comparison = take_turns(&contestants, |nodes| args.load(operation, nodes), args).await?;
         comparison.print(&format!("{operation:?} | in proportion"));

@@ -95,7 +95,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let results = results.map(|name| format!("../src/api/generated/{name}.rs"));
     let lines = sources.chain(results).map(|file| {
         let hash = Sha256::digest(fs::read(proto.join(&file))?);
-        Ok(format!("{hash:x}  {file}\n"))
+        let hash: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
+        Ok(format!("{hash}  {file}\n"))
     });
     let lines = lines.collect::<std::io::Result<String>>()?;
     fs::write(generated.join("checksums"), lines)?;

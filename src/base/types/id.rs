@@ -39,17 +39,23 @@ macro_rules! numbered {
 
 numbered!(
     /// One process with one data directory. Starts at 1; 0 is no node.
-    NodeId, "n", |id: NodeId| id.0
+    NodeId,
+    "n",
+    |id: NodeId| id.0
 );
 numbered!(
     /// A key range that one group replicates. Starts at 1.
-    ShardId, "s", |id: ShardId| id.0
+    ShardId,
+    "s",
+    |id: ShardId| id.0
 );
 numbered!(
     /// One node's copy of the data of one group. Starts at 1. It is also the node id inside the Raft group
     /// and the key of everything that the replica stores. A node that gets a replica of the same shard again
     /// gets a new id.
-    ReplicaId, "r", ReplicaId::number
+    ReplicaId,
+    "r",
+    ReplicaId::number
 );
 
 /// What a replica is for. It never changes.

@@ -236,7 +236,7 @@ fn list_faults(context: &Context) -> Result<(), Failure> {
     }
 
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(["FAULT", "WHAT HAPPENS"]);
+    table.load_style(presets::NOTHING).set_header(["FAULT", "WHAT HAPPENS"]);
     table.add_rows(Kind::ALL.map(|kind| [kind.name(), kind.description()]));
     context.environment.print(format!("{table}\n\n"))?;
 

@@ -56,7 +56,7 @@ pub(super) fn print_summary(
 /// The effects on writes, with one row for each kind of fault.
 fn kinds_table(evaluation: &Evaluation) -> Table {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header([
+    table.load_style(presets::NOTHING).set_header([
         "FAULT",
         "TIMES",
         "LASTED",

@@ -47,7 +47,8 @@ impl Sender {
 
     async fn learn_members_repeatedly(self) {
         let mut interval = INTERVAL_MIN;
-        for turn in 0.. {
+        let mut turn = 0;
+        loop {
             sleep(interval).await;
             // Also without requests, since the given addresses may lead to another cluster by now.
             let preferred = self.with_routes(|routes| routes.preferred_endpoints());
@@ -55,6 +56,7 @@ impl Sender {
 
             let replicas = self.learn_members().await.map_or(0, |status| status.groups.len());
             self.look_for_promoted_standby(turn).await;
+            turn += 1;
             interval = (INTERVAL_PER_REPLICA * replicas as u32).clamp(INTERVAL_MIN, INTERVAL_MAX);
         }
     }

@@ -240,8 +240,8 @@ impl Row {
             self.size.keys,
             self.size.bytes,
         ];
-        for (field, number) in out.chunks_exact_mut(8).zip(hashed_numbers) {
-            field.copy_from_slice(&number.to_be_bytes());
+        for (field, number) in out.as_chunks_mut().0.iter_mut().zip(hashed_numbers) {
+            *field = number.to_be_bytes();
         }
         out
     }

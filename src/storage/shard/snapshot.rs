@@ -220,7 +220,7 @@ impl Sink {
         let header = Header::of(record)?;
         let location = match &self.last_version {
             Some((last_key, newer)) if family == Family::History && *last_key == key => {
-                let put_at = Some(newer.author.timestamp).filter(|_| !newer.is_tombstone());
+                let put_at = if newer.is_tombstone() { None } else { Some(newer.author.timestamp) };
                 older_location(slot, &key, header, record.len(), put_at)
             }
             Some(_) | None => layout::in_other_slot(slot, sent_key),

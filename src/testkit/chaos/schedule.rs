@@ -217,7 +217,7 @@ mod tests {
     fn every_kind_is_used_before_any_is_repeated() {
         let long = MINUTE * 10;
         let faults = schedule(3, &Kind::ALL, 5, long).faults;
-        for round in faults.chunks_exact(Kind::ALL.len()) {
+        for round in faults.as_chunks::<{ Kind::ALL.len() }>().0 {
             let kinds: BTreeSet<Kind> = round.iter().map(|planned| planned.fault.kind).collect();
             assert_eq!(kinds.len(), Kind::ALL.len());
         }

@@ -138,7 +138,7 @@ impl FileWriter {
 
     fn end_batch(&mut self) {
         let records = value::encode(FORMAT, &std::mem::take(&mut self.batch));
-        let packed = lz4_flex::compress_prepend_size(&records);
+        let packed = lz4_flex::block::compress_prepend_size(&records);
         self.out.extend_from_slice(&self.frames.frame(FrameKind::Pairs, &packed));
         self.batch_bytes = 0;
     }
@@ -232,7 +232,7 @@ impl FileReader {
         if length > BATCH_BYTES_MAX {
             return Err(damaged(&"it is too long"));
         }
-        let plain = lz4_flex::decompress(packed, length).map_err(|error| damaged(&error))?;
+        let plain = lz4_flex::block::decompress(packed, length).map_err(|error| damaged(&error))?;
         let records: Vec<Record> =
             value::decode("a batch", FORMAT, &plain).map_err(|error| damaged(&error))?;
         records.into_iter().map(|record| self.check(record)).collect()

@@ -276,10 +276,7 @@ impl Manifest {
             if *start > next {
                 return Some(next);
             }
-            match end {
-                Some(end) => next = next.max(end.clone()),
-                None => return None,
-            }
+            next = next.max(end.as_ref()?.clone());
         }
         (self.end.as_ref() != Some(&next)).then_some(next)
     }

@@ -11,7 +11,6 @@ mod source;
 mod target;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::stream::FuturesUnordered;
@@ -201,7 +200,7 @@ impl EtcdCopy {
 
     /// Copies the changes after a revision, until it is dropped. Those that a broken watch misses are left to the last pass.
     /// Cancel-safe: see [`EtcdCopy::stop_following`].
-    pub async fn follow(&self, mut revision: i64) -> Result<Infallible, CopyError> {
+    pub async fn follow(&self, mut revision: i64) -> Result<!, CopyError> {
         loop {
             match self.copy_events(revision).await {
                 Err(CopyError::Source(

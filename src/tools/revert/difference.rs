@@ -214,7 +214,7 @@ pub(super) mod tests {
         let (second, ttl_s) = times.split_once('+').unwrap_or((times, "0"));
         Some(KeyVersion {
             key: "k".into(),
-            value: Some(value.into()).filter(|_| value != "-"),
+            value: if value == "-" { None } else { Some(value.into()) },
             version: Timestamp::from_wall(second.parse::<u64>().unwrap() * 1_000),
             ttl: Ttl::from_seconds(ttl_s.parse().unwrap()),
         })

@@ -53,7 +53,8 @@ async fn an_interrupted_backup_is_never_taken_for_a_complete_one() {
     cluster.state().pages_left = None;
     let verified = run_command(&cluster, &["backup", "verify", path, "-o", "json"]).await;
     let exported = run_command(&cluster, &["export"]).await;
-    assert_eq!(verified.json()["sha256"], format!("{:x}", Sha256::digest(exported.out)));
+    let hash: String = Sha256::digest(exported.out).iter().map(|byte| format!("{byte:02x}")).collect();
+    assert_eq!(verified.json()["sha256"], hash);
 }
 
 #[tokio::test]

@@ -25,7 +25,7 @@ const BYTES_PER_SECOND: u64 = 10_000;
 const MEASURED_S: u64 = 6;
 
 async fn write_for_ever(kv: Kv, client: usize, done: Arc<AtomicU64>) {
-    for round in 0.. {
+    for round in 0..u64::MAX {
         let put =
             |prefix| Operation::Put { key: format!("{prefix}/{client}/{round}").into(), value: "1".into() };
         kv.write(Vec::new(), ["a", "z"].map(put).into(), WriteOptions::default()).await.unwrap();

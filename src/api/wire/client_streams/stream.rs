@@ -1,6 +1,5 @@
 //! One stream `Kv.Requests` of a client, from its opening to its end.
 
-use std::convert::Infallible;
 use std::future::{pending, ready};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -139,15 +138,16 @@ impl StreamState {
     }
 
     /// Retires the stream after an interval without requests. Never returns, so that the task keeps receiving answers.
-    async fn end_when_idle(&self) -> Infallible {
+    async fn end_when_idle(&self) -> ! {
         loop {
             let before = self.exchange.count_if_idle();
             sleep(IDLE).await;
             if before.is_some() && before == self.exchange.count_if_idle() {
-                self.end(Ending::Retired);
-                return pending().await;
+                break;
             }
         }
+        self.end(Ending::Retired);
+        pending().await
     }
 }
 

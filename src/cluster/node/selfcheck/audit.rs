@@ -124,7 +124,7 @@ mod tests {
     use quorate_base::types::shard::SplitOrigin;
 
     fn at(index: u64) -> Option<Position> {
-        Some(Position { term: 1, index }).filter(|_| index > 0)
+        if index > 0 { Some(Position { term: 1, index }) } else { None }
     }
 
     fn log(purged: u64, last: u64, removed: bool) -> wal::Inspected {

@@ -303,6 +303,7 @@ impl Coordinator<'_> {
     }
 
     /// Does all steps before the commit. Adds the ranges in which the attempt may have intents to `intent_ranges`.
+    #[expect(clippy::result_large_err, reason = "an attempt has only one outcome")]
     async fn store_intents(
         &self,
         replica: &Replica,
@@ -348,6 +349,7 @@ impl Coordinator<'_> {
     }
 
     /// Stores the range intents in parallel. Returns their timestamps.
+    #[expect(clippy::result_large_err, reason = "an attempt has only one outcome")]
     async fn protect(
         &self,
         plan: &AttemptPlan,

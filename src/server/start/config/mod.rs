@@ -153,7 +153,7 @@ fn merge(path: &Path, written: &Dict, given: &Dict) -> Result<Options, ConfigErr
     let layers = Figment::from(Serialized::defaults(Options::default()));
     let layers = layers.merge(Serialized::defaults(written)).merge(Serialized::defaults(given));
     let options: Options = layers.extract().map_err(|error| {
-        let key = error.path.first().filter(|key| written.contains_key(*key) && !given.contains_key(*key));
+        let key = error.path.first().filter(|key| written.contains_key(key) && !given.contains_key(key));
         let origin = key.map(|key| format!(" (in {}){}", path.display(), file::example(key)));
         ConfigError::Value(format!("{}{}", sentence(&error), origin.unwrap_or_default()))
     })?;
@@ -205,7 +205,7 @@ fn options_in(path: &Path, text: &str) -> Result<Dict, ConfigError> {
 }
 
 fn known_keys() -> Vec<String> {
-    table(Options::default()).into_keys().collect()
+    table(Options::default()).keys().cloned().collect()
 }
 
 /// The most similar known key, if the difference is small enough for a typing error.

@@ -112,5 +112,5 @@ async fn hash_of(store: &Store, chain: &Chain, context: &Context) -> Result<(Str
         progress.advance(batch.records.len() as u64, batch.file_bytes);
     }
     progress.clear();
-    Ok((format!("{:x}", hash.finalize()), progress.records()))
+    Ok((hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect(), progress.records()))
 }

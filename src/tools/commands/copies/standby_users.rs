@@ -1,7 +1,5 @@
 //! The part of `quorate standby` that copies users and roles, and reports on them.
 
-use std::convert::Infallible;
-
 use tokio::time::{Instant, sleep, sleep_until};
 
 use quorate_api::error::Result;
@@ -56,7 +54,7 @@ async fn is_exposed(source: &Source, target: &Admin, context: &Context) -> Resul
 }
 
 /// Compares the users regularly. Reports each problem once.
-pub(super) async fn follow(copier: &UserCopier, context: &Context) -> Infallible {
+pub(super) async fn follow(copier: &UserCopier, context: &Context) -> ! {
     let mut reported = Vec::new();
     loop {
         let due = Instant::now() + COMPARISON_INTERVAL;

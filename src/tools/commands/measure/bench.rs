@@ -269,7 +269,7 @@ fn print_report(
     }
     let mut table = Table::new();
     table
-        .load_preset(presets::NOTHING)
+        .load_style(presets::NOTHING)
         .set_header(["REQUEST", "COUNT", "OPS/S", "P50 MS", "P95 MS", "P99 MS", "MAX MS"]);
     table.add_rows(tally.rows(elapsed));
     context.environment.print(format!("{table}\n"))?;

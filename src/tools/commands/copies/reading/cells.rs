@@ -8,7 +8,7 @@ use std::io::Read;
 use clap::ValueEnum;
 use csv::{ByteRecord, Reader, ReaderBuilder};
 
-pub(super) const SEPARATORS: [u8; 3] = [b',', b';', b'\t'];
+pub(super) const SEPARATORS: [u8; 3] = *b",;\t";
 /// With fewer commas or semicolons, the lines of a cell can be as wide as rows by chance. One tab is enough.
 const SUSPICIOUS_SEPARATORS: usize = 4;
 
