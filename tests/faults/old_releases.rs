@@ -1,4 +1,4 @@
-//! A cluster from before 8c7a7db is not upgraded node by node, but by stopping all nodes. `tests/upgrade COMMIT` runs this.
+//! A cluster from before 0.9.0 is not upgraded node by node, but by stopping all nodes. `tests/upgrade COMMIT` runs this.
 
 use std::fs;
 use std::path::Path;
@@ -31,7 +31,7 @@ async fn a_node_is_refused_unchanged_until_all_nodes_are_stopped() {
     let ended = rig.processes.wait_exit(0, READY).await.unwrap();
     let log = rig.processes.log(0);
     assert_eq!(ended.code(), Some(EXIT_BAD_INPUT.into()), "{log}");
-    assert!(log.contains("Upgrade all nodes to 8c7a7db first"), "{log}");
+    assert!(log.contains("Upgrade all nodes to 0.10.0 first"), "{log}");
     assert_eq!(fs::read(&identity).unwrap(), before);
 
     for node in [1, 2] {
@@ -60,7 +60,7 @@ async fn a_node_that_was_down_is_refused_until_it_is_upgraded() {
     rig.ready(&[0, 1]).await;
     rig.processes.use_binary(&earlier);
     rig.processes.start(2).unwrap();
-    let advice = "n3 is unavailable: it runs a release from before 8c7a7db; stop it";
+    let advice = "n3 is unavailable: it runs a release from before 0.9.0; stop it";
     until("all nodes log the refusal", async || {
         ALL.iter().all(|node| rig.processes.log(*node).contains(advice))
     })
@@ -86,7 +86,7 @@ async fn a_node_that_was_down_is_refused_until_it_is_upgraded() {
     joining.arg("--data-dir").arg(directory.path().join("joining")).env_remove("QUORATE_ENDPOINTS");
     let output = timeout(READY, joining.output()).await.expect("n4 has joined").unwrap();
     let log = String::from_utf8_lossy(&output.stderr);
-    assert!(log.contains(&rig.processes.node_address(2)) && log.contains("8c7a7db first"), "{log}");
+    assert!(log.contains(&rig.processes.node_address(2)) && log.contains("0.10.0 first"), "{log}");
 
     rig.processes.kill(2).unwrap();
     rig.processes.start(2).unwrap();

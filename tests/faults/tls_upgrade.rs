@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use crate::support::site::Site;
 use crate::support::tls::use_certificates;
 use crate::support::{READY, Rig};
-use crate::upgrade::{BEFORE_0_7, earlier_program, release_of};
+use crate::upgrade::earlier_program;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn users_outlast_an_upgrade_and_a_certificate_without_a_user_does_not() {
@@ -37,10 +37,9 @@ async fn users_outlast_an_upgrade_and_a_certificate_without_a_user_does_not() {
         "{old} role set shop --prefix shop/ --write && {old} user create shop --role shop --certificate shop"
     ))
     .await;
-    let has_users = !BEFORE_0_7.contains(&release_of(&earlier).await.as_str());
     let printed = site.run(&format!("{new} backup create before 2>&1")).await;
-    assert_eq!(printed.contains("the backup lacks the users"), !has_users, "{printed}");
-    site.expect("quorate backup list before -o json", 0, &format!(r#""users":{has_users}"#)).await;
+    assert!(!printed.contains("the backup lacks the users"), "{printed}");
+    site.expect("quorate backup list before -o json", 0, r#""users":true"#).await;
 
     let is_upgraded = Cell::new(false);
     let upgrading = async {

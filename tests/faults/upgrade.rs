@@ -1,8 +1,7 @@
 //! Rolling upgrade: the nodes of a cluster with an earlier release are replaced one by one, while clients
-//! write, run transactions, and shards are split. If the earlier release lacks transactions that scan and
-//! read replicas, or additions with bounds, they are refused until the last node is upgraded.
+//! write, run transactions, and shards are split.
 //! The clients use this library, and the commands of the earlier release work afterwards.
-//! This release restores the backups of the earlier one, which reads or refuses encrypted backups.
+//! This release restores the backups of the earlier one, which reads encrypted backups.
 //!
 //! `tests/upgrade` builds the earlier release and sets `QUORATE_EARLIER` to its path.
 
@@ -11,17 +10,13 @@ mod standby;
 use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::client::kv::{ReadOptions, ScanOptions};
 use quorate::client::transaction::FunctionError;
-use quorate::client::{Admin, Kv, RequestIds, Sender, Transaction, sender};
-use quorate::env::clock::Clock;
-use quorate::env::rng::Randomness;
+use quorate::client::{Admin, Kv, Transaction};
 use quorate::testkit::processes::{Options, Processes};
 use quorate::types::{KeyRange, ShardId, Value};
-use quorate::wire::channel::GrpcChannel;
 use serde_json::Value as Json;
 use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
@@ -35,11 +30,6 @@ const ALL: [usize; 3] = [0, 1, 2];
 const ACCOUNTS: [&str; 2] = ["account", "wallet"];
 /// Equal to the version of the last release until the next one is prepared.
 const THIS_RELEASE: &str = env!("CARGO_PKG_VERSION");
-/// All releases before 0.5.0 report this version.
-const BEFORE_0_5: &str = "0.1.0";
-const BEFORE_0_6: [&str; 2] = [BEFORE_0_5, "0.5.0"];
-pub(crate) const BEFORE_0_7: [&str; 3] = [BEFORE_0_5, "0.5.0", "0.6.0"];
-const BEFORE_0_9: [&str; 5] = [BEFORE_0_5, "0.5.0", "0.6.0", "0.7.0", "0.8.0"];
 const BOUNDED_ADDITION: &str = "add bounded 1 --at-most 5";
 const READ_REPLICA_RULE: &str = "rule set copied/ --read-replicas 1:region=eu";
 
@@ -61,18 +51,9 @@ async fn a_cluster_is_upgraded_node_by_node_during_writes() {
     let transfers = tokio::spawn(transfer_until(kv.clone(), stop.clone()));
     rig.processes.use_binary(Path::new(env!("CARGO_BIN_EXE_quorate")));
     let release = release_of(&earlier).await;
-    let lacks_features = release == BEFORE_0_5;
-    check_history(&rig, &release).await;
     let mut last = ShardId(1);
     for (node, at) in ALL.into_iter().zip(["g", "n", "v"]) {
         support::wait_acknowledged(&writers, 100, "before the stop").await;
-        if lacks_features {
-            check_scan_refused(&rig).await;
-            check_read_replicas_refused(&rig).await;
-        }
-        if BEFORE_0_9.contains(&release.as_str()) {
-            check_bounds_refused(&rig).await;
-        }
         run(&rig.endpoints(), "rule set  --spread rack").await;
         let ended = rig.processes.terminate(node, READY).await.unwrap();
         assert_eq!(ended.code(), Some(0), "n{}", node + 1);
@@ -88,10 +69,10 @@ async fn a_cluster_is_upgraded_node_by_node_during_writes() {
         last = split.unwrap().1.id;
     }
     support::wait_acknowledged(&writers, 100, "after the upgrade").await;
-    assert_eq!(kv.transact(book).await.unwrap().returned, 0, "a refused transaction has booked a seat");
+    assert_eq!(kv.transact(book).await.unwrap().returned, 0);
     assert_eq!(kv.transact(book).await.unwrap().returned, 1);
     run(&rig.endpoints(), READ_REPLICA_RULE).await;
-    assert_eq!(run(&rig.endpoints(), BOUNDED_ADDITION).await.trim(), "1", "a refused addition was applied");
+    assert_eq!(run(&rig.endpoints(), BOUNDED_ADDITION).await.trim(), "1");
     stop.cancel();
     let transfers = transfers.await.unwrap();
     let balances = kv.batch_get(ACCOUNTS.map(Bytes::from).to_vec(), ReadOptions::default()).await.unwrap();
@@ -106,7 +87,7 @@ async fn a_cluster_is_upgraded_node_by_node_during_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn earlier_backups_are_restored_and_the_earlier_release_reads_or_refuses_encrypted_ones() {
+async fn earlier_backups_are_restored_and_the_earlier_release_reads_encrypted_ones() {
     let Some(earlier) = earlier_program() else {
         return;
     };
@@ -136,18 +117,9 @@ async fn earlier_backups_are_restored_and_the_earlier_release_reads_or_refuses_e
 
     run(&original, &format!("backup new-key {key_file}")).await;
     run(&original, &format!("backup create {place} --key-file {key_file}")).await;
-    if release_of(&earlier).await != BEFORE_0_5 {
-        let verified =
-            output_of(&earlier, &original, &format!("backup verify {place} --key-file {key_file}")).await;
-        return assert!(verified.status.success(), "{verified:?}");
-    }
-    // The earlier release must not take one of the older backups instead.
-    for command in ["backup verify", "restore"] {
-        let refused = output_of(&earlier, &original, &format!("{command} {place}")).await;
-        let error = String::from_utf8_lossy(&refused.stderr);
-        let names_the_need = error.contains("use a program that supports format 1, encrypted");
-        assert!(!refused.status.success() && names_the_need && !error.contains("damaged"), "{refused:?}");
-    }
+    let verified =
+        output_of(&earlier, &original, &format!("backup verify {place} --key-file {key_file}")).await;
+    assert!(verified.status.success(), "{verified:?}");
 }
 
 /// Moves 1 between the accounts, again and again. Returns how often.
@@ -179,54 +151,6 @@ async fn book(txn: Transaction) -> Result<usize, FunctionError> {
     Ok(booked)
 }
 
-/// Checks that a transaction with a scan gets an error that says to upgrade.
-async fn check_scan_refused(rig: &Rig) {
-    // A client repeats the write until its deadline if only upgraded nodes answer.
-    let options = sender::Options { deadline: Duration::from_secs(3), ..sender::Options::default() };
-    let ids = Arc::new(RequestIds::new(|| Clock::system().wall_ms(), || Randomness.bytes()));
-    let addresses = ALL.map(|node| rig.processes.client_address(node)).to_vec();
-    let kv =
-        Kv::new(Arc::new(Sender::new(Arc::new(GrpcChannel::of_client()), addresses, ids, options).unwrap()));
-    // On a busy machine, the short deadline can pass before a node has answered.
-    until("a transaction with a scan is told to upgrade", async || {
-        kv.transact(book).await.unwrap_err().to_string().contains("upgrade")
-    })
-    .await;
-}
-
-/// Each node refuses a bound, whichever release it runs.
-async fn check_bounds_refused(rig: &Rig) {
-    for node in ALL {
-        // On a busy machine, the short deadline can pass before the node has answered.
-        let (address, command) =
-            (rig.processes.client_address(node), format!("{BOUNDED_ADDITION} --timeout 1s"));
-        until("a bounded addition is told to upgrade", async || {
-            support::try_run(&address, &command).await.unwrap_err().1.contains("upgrade")
-        })
-        .await;
-    }
-}
-
-async fn check_read_replicas_refused(rig: &Rig) {
-    let (_, refusal) = support::try_run(&rig.endpoints(), READ_REPLICA_RULE).await.unwrap_err();
-    assert!(refusal.contains("read replicas") && refusal.contains("upgrade"), "{refusal}");
-    assert!(!run(&rig.endpoints(), "rule list").await.contains("copied/"));
-}
-
-/// All nodes run the earlier release.
-async fn check_history(rig: &Rig, earlier: &str) {
-    run(&rig.endpoints(), "put color crimson").await;
-    let history = support::try_run(&rig.endpoints(), "history color").await;
-
-    if BEFORE_0_6.contains(&earlier) {
-        let (code, refusal) = history.unwrap_err();
-        assert!(code == 3 && refusal.contains("upgrade all nodes to 0.6.0"), "{refusal}");
-    } else {
-        let history = history.unwrap();
-        assert!(history.contains("crimson"), "{history}");
-    }
-}
-
 /// Checks that `quorate status` shows this release for the nodes up to `upgraded`, and for the others only if they report it too.
 async fn check_versions(rig: &Rig, upgraded: usize, earlier: &str) {
     until("the status shows which nodes are upgraded", async || {
@@ -247,9 +171,6 @@ async fn check_doctor(rig: &Rig, earlier: &str) {
     let has_kind = |finding: &Json| finding["kind"] == "mixed_versions";
     let is_mixed = report["findings"].as_array().unwrap().iter().any(has_kind);
     assert_eq!(is_mixed, earlier != THIS_RELEASE, "{report:#}");
-
-    let is_unseen = report["not_seen"].to_string().contains("n3, because it runs release");
-    assert_eq!(is_unseen, BEFORE_0_6.contains(&earlier), "{report:#}");
 }
 
 /// The version that a program reports.

@@ -40,7 +40,7 @@ pub struct NodeReport {
     /// The node's wall clock when it reported, in milliseconds since 1970; 0 if unknown, as in reports of
     /// earlier versions.
     pub clock_ms: u64,
-    /// What its program supports, such as [`RANGE_FEATURE_LEVEL`]; 0 for earlier versions.
+    /// What its program supports, such as [`CLOSURE_FEATURE_LEVEL`].
     pub feature_level: u32,
     /// The number of the table of users and roles that it uses and has saved.
     pub access_number: u64,
@@ -51,17 +51,11 @@ pub struct NodeReport {
 /// The feature level of this program.
 pub const FEATURE_LEVEL: u32 = 11;
 /// The lowest feature level of a node that works in one cluster with this program.
-pub const FEATURE_LEVEL_MIN: u32 = 7;
-/// The first release with [`FEATURE_LEVEL_MIN`]. It has no version number of its own.
-pub const RELEASE_MIN: &str = "8c7a7db";
+pub const FEATURE_LEVEL_MIN: u32 = 10;
+/// The first release with [`FEATURE_LEVEL_MIN`].
+pub const RELEASE_MIN: &str = "0.9.0";
 /// The first feature level whose nodes continue a scan at one moment in all shards.
 pub const SCAN_MOMENT_FEATURE_LEVEL: u32 = 11;
-/// The first feature level with range intents.
-pub const RANGE_FEATURE_LEVEL: u32 = 8;
-/// The first feature level with read replicas. Earlier programs would make them voters.
-pub const READ_REPLICA_FEATURE_LEVEL: u32 = 9;
-/// The first feature level with conditions on numbers, and with delays of writes for a transaction.
-pub const BOUND_FEATURE_LEVEL: u32 = 10;
 /// The first feature level whose nodes can be closed for the promotion of a standby.
 pub const CLOSURE_FEATURE_LEVEL: u32 = 11;
 /// The first feature level at which a cluster with users refuses certificates without a user.

@@ -29,7 +29,6 @@ use quorate_base::env::tasks::{maybe_preempt, offload};
 use quorate_base::injected::is_injected;
 use quorate_base::types::keyspace::is_inside_whole;
 use quorate_base::types::node::DiskSpace;
-use quorate_base::types::report::BOUND_FEATURE_LEVEL;
 use quorate_base::types::request::{ReadKind, Write, WriteAnswer};
 use quorate_base::types::rights::KeyAccess;
 use quorate_base::types::{Key, KeyRange, RequestId, ShardId, Timestamp, number};
@@ -123,10 +122,6 @@ fn check_available(host: &Host, request: &KeyRequest) -> Result<()> {
         if write.has_ranges() {
             transactions::check_ranges(&host.cluster, write)?;
         }
-        if write.has_bounds() && !host.cluster.members.all_support(BOUND_FEATURE_LEVEL) {
-            let reason = "not all nodes are known to support it; upgrade them, then retry";
-            return Err(Error::unavailable("an addition with a bound", reason));
-        }
         transactions::check_majorities(host, write)?;
     }
 
@@ -144,7 +139,6 @@ async fn serve_batch(host: &Host, get: BatchGet, context: Context<'_>) -> Result
         get.delay_id.map(HoldAction::EndDelay)
     };
     if let Some(action) = action
-        && host.cluster.members.all_support(BOUND_FEATURE_LEVEL)
         && !is_injected("hot-key-not-delayed")
     {
         change_delay(host, &get.keys, action, context).boxed().await;

@@ -16,7 +16,7 @@ use quorate_base::types::request::{
 };
 use quorate_base::types::{Key, KeyRange, Timestamp, Value};
 use quorate_client::kv::ReadOptions;
-use quorate_client::{Kv, Sender, retry};
+use quorate_client::{Kv, Sender};
 
 use crate::mix::choice::{Action, Choice, Entry, Precondition};
 use crate::mix::layout::{ELEMENTS_MAX, Kind, Layout, counter_value, elements, number_in, with_element};
@@ -46,8 +46,6 @@ pub(super) struct Client {
     filling: BTreeMap<(bool, u64), u64>,
     /// Number of writes so far. Part of each value, so that all values differ.
     written: u64,
-    /// Whether a write with a range had a result, so that all nodes support such writes.
-    are_ranges_supported: bool,
     history: Vec<Observed>,
 }
 
@@ -74,7 +72,6 @@ impl Client {
             seen: BTreeMap::new(),
             filling: BTreeMap::new(),
             written: 0,
-            are_ranges_supported: false,
             history: Vec::new(),
         }
     }
@@ -293,23 +290,12 @@ impl Client {
         let mut write = Write { id: self.sender.ids().next(), kind };
         let began = self.target.moment();
         let request = KeyRequest::write(write.clone());
-        // A cluster with an older node refuses ranges as unavailable. Retries would stop this client until its timeout.
-        let is_sent_once = write.has_ranges() && !self.are_ranges_supported;
-        let sent = if is_sent_once {
-            let address = self.random_address();
-            let sent = self.sender.ask(&address, request, self.options.attempt);
-            until_stopped(&mut self.stopped, sent).await
-        } else {
-            let sent = self.sender.send_new(request, &mut write.id, Some(self.options.request_timeout));
-            until_stopped(&mut self.stopped, sent).await
-        };
-        let answer = match sent {
+        let sent = self.sender.send_new(request, &mut write.id, Some(self.options.request_timeout));
+        let answer = match until_stopped(&mut self.stopped, sent).await {
             Some(Ok((outcome, answered))) => {
-                self.are_ranges_supported |= write.has_ranges();
                 self.remember_write(&write, &outcome);
                 Answer::Wrote(outcome, answered)
             }
-            Some(Err(error)) if is_sent_once && retry::may_have_happened(&error) => Answer::Unknown,
             Some(Err(error)) if error.effect() == Effect::None => Answer::Refused,
             Some(Err(_)) | None => {
                 self.forget(&write);

@@ -5,8 +5,7 @@
 //! at a time. A write without a final answer is resent to other nodes under its request id until the request
 //! times out. Then its outcome stays unknown and the client continues.
 //!
-//! Some writes require that a scanned range has no other keys. A cluster with an older node refuses them, so a client
-//! sends each of them only once until one had a result.
+//! Some writes require that a scanned range has no other keys.
 //!
 //! [`layout`] lists the kinds of keys: registers, counters, lists, sets, groups of keys that are written
 //! together, and groups that are scanned and deleted by range. [`final_reads`] reads the data after the run.
@@ -312,16 +311,6 @@ mod tests {
             with_ranges.filter(|seen| matches!(seen.answer, Answer::Wrote(WriteAnswer::Done { .. }, _)));
         assert!(done.count() > 10);
         assert!(finals.iter().all(|read| matches!(read.answer, Answer::Found(..))));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_cluster_that_refuses_ranges_delays_no_client() {
-        let (history, finals) = run(StoreFault::RefusesRanges, 4).await;
-        let has_ranges = |seen: &&Observed| matches!(&seen.asked, Asked::Write(write) if write.has_ranges());
-        let with_ranges: Vec<&Observed> = history.iter().filter(has_ranges).collect();
-        assert!(with_ranges.iter().filter(|seen| seen.answer == Answer::Refused).count() > 10);
-        assert!(with_ranges.iter().all(|seen| seen.ended.0 - seen.began.0 < 20_000));
-        assert_eq!(lost(&history, &finals, &Layout::new("")).details, Vec::<String>::new());
     }
 
     #[tokio::test(start_paused = true)]

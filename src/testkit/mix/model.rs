@@ -44,8 +44,6 @@ pub enum StoreFault {
     LosesWrites,
     /// Returns the previous value in one read in twenty.
     ReadsStale,
-    /// Refuses writes with ranges, as a cluster with an older node does.
-    RefusesRanges,
 }
 
 /// A cluster with a single map. It serves every address.
@@ -87,11 +85,6 @@ impl Model {
         let mut state = self.state.locked();
         let is_faulty = self.store_fault != StoreFault::None && state.randomness.below(20) == 0;
         match request {
-            Request::Keys(KeyRequest::Write(write))
-                if write.has_ranges() && self.store_fault == StoreFault::RefusesRanges =>
-            {
-                Err(Error::unavailable("model", "does not support ranges"))
-            }
             Request::Keys(KeyRequest::Write(write)) => {
                 state.answer_write(&write, self.store_fault, is_faulty)
             }

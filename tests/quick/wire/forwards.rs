@@ -161,7 +161,7 @@ async fn nothing_is_forwarded_from_or_to_an_outdated_node_until_it_is_upgraded()
         channel.learn(member(&identity(2), &node.nodes.to_string(), ""));
         upgraded.set_outdated(outdated, true);
         let refusal = channel.node(NodeId(2)).call(forwarded(get("k"))).await.unwrap_err();
-        assert!(refusal.to_string().contains("before 8c7a7db; stop it"), "{refusal}");
+        assert!(refusal.to_string().contains("before 0.9.0; stop it"), "{refusal}");
         upgraded.set_outdated(outdated, false);
         channel.node(NodeId(2)).call(forwarded(get("k"))).await.unwrap();
     }

@@ -77,6 +77,6 @@ fn a_node_below_the_lowest_level_cannot_join() {
     simulated(async |cluster| {
         sleep(REPORTED).await;
         let refusal = join(cluster, FEATURE_LEVEL_MIN - 1).await.to_string();
-        assert!(refusal.contains("from before release 8c7a7db"), "{refusal}");
+        assert!(refusal.contains("from before release 0.9.0"), "{refusal}");
     });
 }

@@ -10,7 +10,6 @@ use quorate::error::{Error, Result};
 use quorate::standby_record::Progress;
 use quorate::types::keyspace::{Buckets, Keyspace, Layout};
 use quorate::types::overview::Arrangement;
-use quorate::types::report::RANGE_FEATURE_LEVEL;
 use quorate::types::request::{Mutation, Requirement};
 use quorate::types::standby::{OWN_STATE, PROGRESS_KEY, SOURCE_SETTING};
 use quorate::types::transaction::{Attempt, Finish, Part, Prepare, Step, StepOutcome};
@@ -118,22 +117,6 @@ fn a_repeated_write_with_a_range_gets_its_first_result() {
         }
         assert_eq!(fill(other).await.unwrap(), failed, "although the range is empty now");
         assert_eq!((version(&kv, "c").await, version(&kv, "n").await), (None, None));
-    });
-}
-
-#[test]
-fn a_write_with_a_range_is_refused_until_all_nodes_are_upgraded() {
-    simulated(async |cluster| {
-        // The leader of placement does not send its own report through the network.
-        cluster.net.change(|links| {
-            links.earlier = NODES[..2].iter().map(|&id| (id, RANGE_FEATURE_LEVEL - 1)).collect()
-        });
-        let (kv, _) = started(cluster).await;
-        let error = refusal(cluster, &kv, RANGE, &["c"]).await;
-        assert!(matches!(&error, Error::Unavailable { reason, .. } if reason.contains("upgrade")), "{error}");
-        cluster.net.change(|links| links.earlier.clear());
-        let upgraded = fill_empty(kv, RANGE, &["c"], None).await;
-        assert!(matches!(upgraded, Ok(Outcome::Done { .. })), "{upgraded:?}");
     });
 }
 

@@ -7,7 +7,6 @@ use futures::future::join_all;
 use quorate::client::kv::{ReadOptions, ScanOptions, WriteOptions};
 use quorate::client::transaction::{FunctionError, TransactionError};
 use quorate::client::{Bounds, Kv, Transaction};
-use quorate::types::report::BOUND_FEATURE_LEVEL;
 use quorate::types::request::Operation;
 use quorate::types::{Key, KeyRange, Ttl, number};
 use tokio::task::JoinSet;
@@ -306,20 +305,5 @@ fn a_bound_sees_an_expired_counter_as_absent() {
             sleep(Duration::from_millis(50)).await;
         }
         assert!(taken <= 40, "{taken}");
-    });
-}
-
-#[test]
-fn a_bound_is_refused_until_all_nodes_support_it() {
-    simulated(async |cluster| {
-        let earlier = cluster.ids()[..2].iter().map(|&id| (id, BOUND_FEATURE_LEVEL - 1)).collect();
-        cluster.net.change(|links| links.earlier = earlier);
-        let (kv, _) = clients(cluster, &three_shards(cluster).await);
-        let add =
-            async || kv.add_within(STOCK.into(), 1, Bounds::at_most(1), None, WriteOptions::default()).await;
-
-        assert!(add().await.unwrap_err().to_string().contains("upgrade"));
-        cluster.net.change(|links| links.earlier.clear());
-        assert_eq!(add().await.unwrap().map(|added| added.number), Some(1));
     });
 }

@@ -29,7 +29,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the node at {address} runs a release from before {RELEASE_MIN}, which cannot be in one cluster with quorate {}. \
-     Nothing was changed. Upgrade all nodes to {RELEASE_MIN} first, or stop all nodes and then start this version on each",
+     Nothing was changed. Upgrade all nodes to 0.10.0 first, or stop all nodes and then start this version on each",
     env!("CARGO_PKG_VERSION")
 )]
 pub struct OutdatedNode {
@@ -78,9 +78,9 @@ pub async fn check(
 
 /// Whether the program at an address is from before [`RELEASE_MIN`]; `None` without an answer. Cancel-safe.
 pub(super) async fn is_outdated(address: &Arc<dyn Service>) -> Option<bool> {
-    // Nodes tell their feature level only to placement, but `SurveyNode` came with `FEATURE_LEVEL_MIN`. A member that has
+    // Nodes tell their feature level only to placement, but `FindLedShards` came with `FEATURE_LEVEL_MIN`. A member that has
     // the call rejects it as invalid, because it does not name its receiver.
-    match address.ask(call(InternalRequest::survey_node(Vec::new()))).await {
+    match address.ask(call(InternalRequest::led_shards(Vec::new()))).await {
         Err(Error::Internal(_)) => Some(true),
         Err(Error::Invalid { .. }) => Some(false),
         _ => None,
@@ -162,7 +162,7 @@ mod tests {
     use quorate_base::types::log::Vote;
     use quorate_base::types::node::Member;
 
-    /// A node of a cluster with this token, which answers `SurveyNode` with this error.
+    /// A node of a cluster with this token, which answers `FindLedShards` with this error.
     #[derive(Clone)]
     struct Peer(&'static str, Error);
 
@@ -230,7 +230,7 @@ mod tests {
     async fn only_a_running_member_without_the_call_prevents_the_start() {
         let unknown_call = Error::Internal("not implemented".to_owned());
         let refusal = join(Peer("ours", unknown_call.clone())).await.unwrap_err().to_string();
-        assert!(refusal.contains("n1:7401") && refusal.contains("Upgrade all nodes to 8c7a7db"), "{refusal}");
+        assert!(refusal.contains("n1:7401") && refusal.contains("Upgrade all nodes to 0.10.0"), "{refusal}");
         assert_eq!(join(Peer("another cluster", unknown_call)).await, Ok(()));
         assert_eq!(join(Peer("ours", Error::invalid("address", "no receiver"))).await, Ok(()));
         assert_eq!(join(Peer("ours", Error::unavailable("n1", "no connection"))).await, Ok(()));

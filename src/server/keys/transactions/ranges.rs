@@ -14,7 +14,6 @@ use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{KeyRequest, Page, Scan, ScanMoment, StepRequest};
 use quorate_base::types::key::merged;
 use quorate_base::types::keyspace::in_etcd_keyspace;
-use quorate_base::types::report::RANGE_FEATURE_LEVEL;
 use quorate_base::types::request::{KeyValue, ReadKind, Write, WriteOutcome};
 use quorate_base::types::transaction::{Protect, Step, StepOutcome};
 use quorate_base::types::{Key, KeyRange, Timestamp};
@@ -41,10 +40,6 @@ pub(super) enum Seen {
 
 /// Refuses a write with ranges that the cluster cannot check.
 pub(crate) fn check_ranges(cluster: &ClusterView, write: &Write) -> Result<()> {
-    if !cluster.members.all_support(RANGE_FEATURE_LEVEL) {
-        let reason = "not all nodes are known to support it; upgrade them, then retry";
-        return Err(Error::unavailable("a condition on a range of keys", reason));
-    }
     let mut of_etcd = cluster.keyspaces.for_etcd().into_iter().filter(|known| !known.retired);
     let has_range_of_etcd =
         of_etcd.any(|known| write.ranges().any(|(_, range)| known.keyspace.reaches_into(range)));

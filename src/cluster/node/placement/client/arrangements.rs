@@ -5,14 +5,11 @@ use quorate_base::types::keyspace::KeyspaceName;
 use quorate_base::types::limits::Limited;
 use quorate_base::types::overview::Arrangement;
 use quorate_base::types::policy::Policy;
-use quorate_base::types::report::READ_REPLICA_FEATURE_LEVEL;
 use quorate_base::types::samples::LAST_BACKUP_SETTING;
 use quorate_base::types::{read_replicas, standby};
 
 use crate::node::placement::client::PlacementClient;
-use crate::placement::{
-    PlacementAnswer, PlacementCommand, PlacementState, features, manual_operators, node_removal,
-};
+use crate::placement::{PlacementAnswer, PlacementCommand, PlacementState, manual_operators, node_removal};
 
 impl PlacementClient {
     /// Records an administrator's request, if this node leads the placement group.
@@ -59,7 +56,9 @@ impl PlacementClient {
                 (PlacementCommand::SetSetting { name: name.clone(), value }, name)
             }
             Arrangement::SetSetting { name, value } if read_replicas::is_setting(&name) => {
-                value.iter().try_for_each(|value| self.check_read_replicas(value, term, state))?;
+                if let Some(value) = &value {
+                    read_replicas::decode(value).map_err(|reason| Error::invalid("read_replicas", reason))?;
+                }
                 (PlacementCommand::SetSetting { name: name.clone(), value }, name)
             }
             Arrangement::SetSetting { name, value }
@@ -123,20 +122,6 @@ impl PlacementClient {
                 (command, "the list of users and roles".to_owned())
             }
         })
-    }
-
-    fn check_read_replicas(&self, value: &str, term: u64, state: &PlacementState) -> Result<()> {
-        read_replicas::decode(value).map_err(|reason| Error::invalid("read_replicas", reason))?;
-        // Then no earlier program can join, and further changes need not wait for nodes that are down.
-        if state.settings().keys().any(|name| read_replicas::is_setting(name)) {
-            return Ok(());
-        }
-        let feature = (READ_REPLICA_FEATURE_LEVEL, "read replicas");
-        let observed = &self.shared.observed;
-        let obstacle = observed.show(term, state, |shown, _| {
-            features::obstacle(feature, "read_replicas", state, shown.observed)
-        });
-        obstacle.map_or(Ok(()), Err)
     }
 }
 
