@@ -222,7 +222,7 @@ fn report(node: u64, situation: Situation) -> Report {
             processor_percent: Some(percent),
             ..NodeReport::default()
         },
-        usage: Some(Usage { processors: Some(processors), ..Usage::default() }),
+        usage: Usage { processors: Some(processors), ..Usage::default() },
         ..Report::default()
     }
 }
@@ -230,7 +230,7 @@ fn report(node: u64, situation: Situation) -> Report {
 /// The shards of a busier node have more load.
 fn add_shard(report: &mut Report, shard: &ShardDescriptor, leader: ReplicaId, bytes: u64) {
     let load = Load { operations: 5 * report.node.processor_percent.unwrap_or(0), bytes: 0 };
-    report.usage.get_or_insert_default().work.insert(shard.id, Work { reads: load, ..Work::default() });
+    report.usage.work.insert(shard.id, Work { reads: load, ..Work::default() });
     report.node.used_bytes += ZONES * bytes;
     report.led.push(ShardReport {
         shard: shard.id,

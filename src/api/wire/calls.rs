@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
-use tonic::{Code, Status, transport};
+use tonic::{Status, transport};
 
 use quorate_base::types::{ClusterId, Key};
 
@@ -124,8 +124,7 @@ impl Outgoing {
             KeyRequest::KeyHistory(wanted) => {
                 let request =
                     v1::KeyHistoryRequest { keyspace, ..kv::encode_key_history(wanted, self.cluster) };
-                let response = self.kv().key_history(self.wrap(request)).await;
-                let response = response.map_err(|status| needs_release(status, "history", "0.6.0"))?;
+                let response = self.kv().key_history(self.wrap(request)).await?;
                 Ok(KeyResponse::KeyHistory(kv::decode_history_page(response.into_inner())))
             }
             KeyRequest::RaiseTimestamp(_)
@@ -204,8 +203,7 @@ impl Outgoing {
             }
             AdminRequest::Defrag(request) => {
                 let request = self.wrap(defrag::request_out(request, self.cluster));
-                let response = self.administration().defrag(request).await;
-                let response = response.map_err(|status| needs_release(status, "defrag", "0.7.0"))?;
+                let response = self.administration().defrag(request).await?;
                 Ok(AdminResponse::Defrag(defrag::answer_of(response.into_inner())))
             }
             AdminRequest::TransferLeader(transfer) => {
@@ -271,8 +269,7 @@ impl Outgoing {
             }
             AdminRequest::CopyAccess => {
                 let request = self.wrap(access::copy_request_out(self.cluster));
-                let response = self.administration().copy_access(request).await;
-                let response = response.map_err(|status| needs_release(status, "CopyAccess", "0.7.0"))?;
+                let response = self.administration().copy_access(request).await?;
                 Ok(AdminResponse::CopyAccess(Box::new(access::copy_of(response.into_inner())?)))
             }
             AdminRequest::ListAccess => {
@@ -442,13 +439,7 @@ impl Outgoing {
             }
             InternalRequest::Fitness(route) => {
                 let request = self.wrap(convert::fitness_request_out(route));
-                let response = match self.transport().read_fitness(request).await {
-                    // A node of release 0.6.0 has answered, so it must not count as silent. But it may be slow or drained.
-                    Err(status) if status.code() == Code::Unimplemented => {
-                        v1::ReadFitnessResponse { avoids_leadership: true, ..Default::default() }
-                    }
-                    response => response?.into_inner(),
-                };
+                let response = self.transport().read_fitness(request).await?.into_inner();
                 Ok(InternalResponse::Fitness(convert::fitness_of(response)))
             }
             InternalRequest::QuietHeartbeats(_)

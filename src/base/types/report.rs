@@ -96,8 +96,7 @@ pub struct Report {
     /// For shards with a keyspace of etcd clients: the bytes that count for its limit. A new leader leaves a shard out until
     /// it has measured it.
     pub counted_bytes: BTreeMap<ShardId, u64>,
-    /// `None` from nodes before 0.7.0.
-    pub usage: Option<Usage>,
+    pub usage: Usage,
     /// Whether the node has `--accept-certified`.
     pub accepts_certified: bool,
     /// Number of the last change of placement's state that the node has received; 0 for none.

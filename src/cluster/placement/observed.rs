@@ -95,12 +95,11 @@ impl ObservedState {
                 history.report = Some((led.clone(), now));
                 history.counted_bytes =
                     report.counted_bytes.get(&led.shard).copied().or(history.counted_bytes);
-                let old_versions =
-                    report.usage.as_ref().and_then(|usage| usage.old_version_bytes.get(&led.shard));
+                let old_versions = report.usage.old_version_bytes.get(&led.shard);
                 history.old_version_bytes = old_versions.copied().unwrap_or(0);
-                let requests = report.usage.as_ref().and_then(|usage| usage.requests.get(&led.shard));
+                let requests = report.usage.requests.get(&led.shard);
                 history.requests.latest = requests.cloned().map(Arc::new);
-                history.record_work(led, report.usage.as_ref(), now);
+                history.record_work(led, &report.usage, now);
             }
         }
     }

@@ -5,9 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_base::types::policy::Policy;
-use quorate_base::types::report::{
-    DiskState, Load, NodeReport, ProcessorUse, Report, ShardReport, Usage, Work,
-};
+use quorate_base::types::report::{DiskState, NodeReport, ProcessorUse, Report, ShardReport, Usage, Work};
 use quorate_base::types::request_sample::RequestSample;
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{Key, KeyRange, NodeId, ReplicaId};
@@ -65,10 +63,10 @@ impl NodeHistory {
         self.received_at = received_at;
         self.accepts_certified = report.accepts_certified;
         // A node that has just started has no measurement yet, but probably the same size.
-        self.processors = report.usage.as_ref().and_then(|usage| usage.processors.or(self.processors));
-        self.apply_percent = report.usage.as_ref().map_or(0, |usage| usage.apply_percent);
-        self.disk = report.usage.as_ref().map(|usage| usage.disk).unwrap_or_default();
-        self.broken_links = report.usage.as_ref().map_or(0, |usage| usage.broken_links);
+        self.processors = report.usage.processors.or(self.processors);
+        self.apply_percent = report.usage.apply_percent;
+        self.disk = report.usage.disk;
+        self.broken_links = report.usage.broken_links;
 
         if report.node.clock_ms > 0 {
             let here_ms = i64::try_from(received_at.as_millis()).unwrap_or(i64::MAX);
@@ -173,11 +171,8 @@ impl ShardHistory {
         self.next_sample.get_or_insert_with(|| (sample.clone(), now));
     }
 
-    /// Nodes before 0.7.0 report no usage. Half of their operations count as writes.
-    pub(super) fn record_work(&mut self, led: &ShardReport, usage: Option<&Usage>, now: Duration) {
-        let half = Load { operations: led.load.operations / 2, bytes: led.load.bytes / 2 };
-        let estimate = Work { reads: half, writes: half };
-        let Some(work) = usage.map_or(Some(&estimate), |usage| usage.work.get(&led.shard)) else {
+    pub(super) fn record_work(&mut self, led: &ShardReport, usage: &Usage, now: Duration) {
+        let Some(work) = usage.work.get(&led.shard) else {
             return;
         };
 

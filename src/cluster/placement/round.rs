@@ -162,7 +162,7 @@ mod tests {
     use super::*;
     use quorate_base::types::node::{Duty, JoiningNode};
     use quorate_base::types::operator::{Action, Goal};
-    use quorate_base::types::report::{NodeReport, Report, ShardReport, Usage};
+    use quorate_base::types::report::{NodeReport, Report, ShardReport};
     use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor, Size};
     use quorate_base::types::{Incarnation, KeyRange, ReplicaId, ShardId};
 
@@ -552,15 +552,15 @@ mod tests {
     #[test]
     fn the_old_versions_of_a_shard_must_fit_on_the_target() {
         let (mut setup, add) = Setup::with_replica_added_on_n4();
-        let mut report = Report { usage: Some(Usage::default()), ..Report::default() };
+        let mut report = Report::default();
         report.node.node = NodeId(4);
-        report.usage.as_mut().unwrap().disk.spare_bytes = Some(200 << 20);
+        report.usage.disk.spare_bytes = Some(200 << 20);
         setup.observed.record_report(&report, Duration::ZERO);
         assert_eq!(setup.round(0), [""; 0]);
 
         report.node.node = NodeId(1);
         report.led = Vec::from_iter(setup.observed.last_report(ShardId(9)).cloned());
-        report.usage.as_mut().unwrap().old_version_bytes.insert(ShardId(9), 250 << 20);
+        report.usage.old_version_bytes.insert(ShardId(9), 250 << 20);
         setup.observed.record_report(&report, Duration::ZERO);
         assert_eq!(setup.round(0), [format!("cancelled, the target node has too little disk space: {add}")]);
     }

@@ -176,7 +176,7 @@ impl Standby {
         }
     }
 
-    /// Returns when the nodes refuse other writes, if they can. The first copy then removes any that they had accepted.
+    /// Returns when the nodes refuse other writes. The first copy then removes any that they had accepted.
     async fn mark(&mut self) -> Result<()> {
         if Instant::now() >= self.mark_due {
             if self.target.mark().await? {

@@ -116,11 +116,11 @@ impl Target {
         stored.map(|stored| Progress::decode(stored.as_bytes())).transpose()
     }
 
-    /// Tells the nodes to refuse other clients. Returns false if they were told before, or cannot be told yet.
+    /// Tells the nodes to refuse other clients. Returns false if they were told before.
     pub async fn mark(&self) -> Result<bool> {
         match settings(&self.admin, None).await?.remove(SOURCE_SETTING) {
             Some(_) => Ok(false),
-            None => self.set(SOURCE_SETTING, self.progress.source.clone()).await,
+            None => self.set(SOURCE_SETTING, self.progress.source.clone()).await.map(|()| true),
         }
     }
 
@@ -128,20 +128,14 @@ impl Target {
     pub async fn unmark(&self, progress: &Progress) -> Result<()> {
         // The keyspaces of etcd clients are open by now, or marked as unfinished copies.
         let last = Progress { etcd: BTreeMap::new(), ..progress.clone() }.encode();
-        if self.set(PROMOTION_SETTING, String::from_utf8_lossy(&last).into_owned()).await? {
-            let deletions = [PROGRESS_KEY, OWNER_KEY, USERS_KEY].map(|key| Operation::Delete { key });
-            self.kv.write(Vec::new(), deletions.into(), WriteOptions::default()).await?;
-        }
-        Ok(())
+        self.set(PROMOTION_SETTING, String::from_utf8_lossy(&last).into_owned()).await?;
+
+        let deletions = [PROGRESS_KEY, OWNER_KEY, USERS_KEY].map(|key| Operation::Delete { key });
+        self.kv.write(Vec::new(), deletions.into(), WriteOptions::default()).await.map(drop)
     }
 
-    /// Returns false if the leader of placement has an earlier release, which does not know the setting.
-    async fn set(&self, name: &str, value: String) -> Result<bool> {
-        let arrangement = Arrangement::SetSetting { name: name.to_owned(), value: Some(value) };
-        match self.admin.arrange(arrangement, None).await {
-            Err(Error::Invalid { .. }) => Ok(false),
-            set => set.map(|()| true),
-        }
+    async fn set(&self, name: &str, value: String) -> Result<()> {
+        self.admin.arrange(Arrangement::SetSetting { name: name.to_owned(), value: Some(value) }, None).await
     }
 
     /// Saves `progress`, and ends all earlier writes except those to keys of etcd clients. Returns false if the standby has

@@ -15,7 +15,7 @@ use quorate::types::policy::Policy;
 use quorate::types::report::{Load, NodeReport, ShardReport};
 use quorate::types::rule::Rule;
 use quorate::types::shard::{Replica, ShardDescriptor, Size};
-use quorate::types::standby::RESTORE_SETTING_PREFIX;
+use quorate::types::standby::{RESTORE_SETTING_PREFIX, SOURCE_SETTING};
 use quorate::types::{NodeId, ReplicaId, ShardId, Timestamp};
 use quorate::wire::request::{AdminResponse, OverviewQuery, Response};
 
@@ -27,8 +27,8 @@ pub(crate) struct Placement {
     pub(crate) duties: BTreeMap<u64, Duty>,
     pub(crate) rules: Vec<Rule>,
     pub(crate) settings: BTreeMap<String, String>,
-    /// The settings that record finished restores.
-    restores: BTreeMap<String, String>,
+    /// The settings that record finished restores, and the source of a standby.
+    internal_settings: BTreeMap<String, String>,
     paused: bool,
     /// Operators, with the change that each makes.
     orders: Vec<(OperatorOverview, Work)>,
@@ -77,7 +77,7 @@ impl State {
             value,
         });
         let limits = self.placement.settings.iter().filter(|(name, _)| is_of_subject(name));
-        let limits = limits.chain(&self.placement.restores);
+        let limits = limits.chain(&self.placement.internal_settings);
         let limits =
             limits.map(|(name, value)| Setting { name: name.clone(), value: value.clone(), is_set: true });
         let operators = self.placement.orders.iter();
@@ -144,9 +144,9 @@ impl State {
                 placement.rules.retain(|known| known.prefix != prefix);
             }
             Arrangement::SetSetting { name, value: Some(value) }
-                if name.starts_with(RESTORE_SETTING_PREFIX) =>
+                if name.starts_with(RESTORE_SETTING_PREFIX) || name == SOURCE_SETTING =>
             {
-                placement.restores.insert(name, value);
+                placement.internal_settings.insert(name, value);
             }
             Arrangement::SetSetting { name, value } => {
                 let text = value.clone().unwrap_or_else(|| "5s".to_owned());

@@ -85,7 +85,7 @@ pub fn report() -> Report {
         led: vec![shard_report()],
         counted_bytes: [(shard().id, 7)].into(),
         accepts_certified: true,
-        usage: Some(Usage {
+        usage: Usage {
             broken_links: 2,
             requests: [(
                 ShardId(7),
@@ -105,7 +105,7 @@ pub fn report() -> Report {
                 Work { reads: shard_report().load, writes: Load { operations: 5, bytes: 6 } },
             )]
             .into(),
-        }),
+        },
         since: 5,
     }
 }

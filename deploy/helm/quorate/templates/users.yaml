@@ -25,7 +25,7 @@
 {{- $certificate := $user.certificate | default $issued | replace "$" "$$" }}
 {{- $set := list "user" "set" $name "--create" (print "--role=" $name) }}
 {{- if and $.Values.tls.name (not $user.certificate) }}
-{{- /* The CA may not check common names. This name replaces the next one, except on nodes of 0.7.0. */}}
+{{- /* The CA may not check common names. This name replaces the next one. */}}
 {{- $set = append $set (print "--certificate=external:DNS:" $name "." $.Values.tls.name) }}
 {{- end }}
 {{- $set = append $set (print "--certificate=" $certificate) }}

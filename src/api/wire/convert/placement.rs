@@ -152,7 +152,7 @@ pub fn report_out(report: Report) -> v1::ReportRequest {
         changed: report.changed.into_iter().map(shard_out).collect(),
         since: report.since,
         accepts_certified: report.accepts_certified,
-        usage: report.usage.map(encode_node_usage),
+        usage: Some(encode_node_usage(report.usage)),
         node: Some(encode_node_report(report.node)),
         led: report.led.into_iter().map(encode_shard_report).collect(),
     }
@@ -166,7 +166,7 @@ pub fn report_of(request: v1::ReportRequest) -> Result<Report> {
         accepts_certified: request.accepts_certified,
         node: decode_node_report(required("node", request.node)?)?,
         led: led.collect::<Result<_>>()?,
-        usage: request.usage.map(decode_node_usage).transpose()?,
+        usage: decode_node_usage(request.usage.unwrap_or_default())?,
         counted_bytes: request.counted_bytes.iter().map(|it| (ShardId(it.shard), it.bytes)).collect(),
     })
 }

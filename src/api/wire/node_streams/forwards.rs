@@ -30,8 +30,6 @@ use crate::wire::streams::{Breakable, KeptStream, StreamConnection};
 
 /// Larger writes are sent as calls, because they would delay the frames behind them.
 const WRITE_BYTES_MAX: usize = 64 * 1024;
-/// Nodes up to 0.5.0 send steps of writes to several shards as frames only if their stream is accepted with this header.
-pub const STEPS_HEADER: &str = "quorate-steps";
 
 /// Whether a request is sent as a frame.
 pub fn is_framed(request: &Request) -> bool {

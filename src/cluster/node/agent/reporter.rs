@@ -191,7 +191,7 @@ impl Reporter {
                     ..node.clone()
                 },
                 changed: due.clone(),
-                usage: Some(Usage {
+                usage: Usage {
                     processors: measured.map(|it| it.processors),
                     apply_percent,
                     disk: (self.reported.disk)().state,
@@ -199,7 +199,7 @@ impl Reporter {
                     broken_links: self.reported.fitness.own(None).lasting_broken_links,
                     old_version_bytes: self.led_shards.old_version_bytes_of(&reports),
                     requests: self.led_shards.take_requests(&reports),
-                }),
+                },
                 led: std::mem::replace(&mut reports, rest),
                 counted_bytes: self.reported.counted_bytes.borrow().clone(),
                 accepts_certified: self.reported.accepts_certified,

@@ -59,7 +59,7 @@ impl Candidates {
 
         successors.sort_by_key(|voter| {
             let fitness = &self.nodes[voter];
-            (self.broken_links(*voter), fitness.delay() >= LATE_FROM)
+            (fitness.broken_links, fitness.delay() >= LATE_FROM)
         });
         successors
     }
@@ -101,13 +101,7 @@ impl Candidates {
     /// Two nodes notice the same fault at slightly different times. So all broken links count against the first one, and only
     /// the lasting ones against the other.
     fn has_better_links(&self, one: NodeId, other: NodeId) -> bool {
-        self.broken_links(one) < self.nodes[&other].lasting_broken_links
-    }
-
-    /// A node up to 0.7.0 does not count its links, but the nodes that cannot call it say so.
-    fn broken_links(&self, node: NodeId) -> u32 {
-        let failing_callers = self.nodes.values().filter(|caller| caller.silent_nodes.contains(&node));
-        self.nodes[&node].broken_links.max(failing_callers.count() as u32)
+        self.nodes[&one].broken_links < self.nodes[&other].lasting_broken_links
     }
 
     /// Whether a voter can call a majority that stores its votes in time. Otherwise a transfer would leave no leader at all.

@@ -265,8 +265,7 @@ impl Known {
         known
     }
 
-    /// `external:DNS:NAME` replaces `external:NAME`, unless another user lists that. Nodes of 0.7.0 understand only the latter, so
-    /// a user that lists both works during an upgrade.
+    /// `external:DNS:NAME` replaces `external:NAME`, unless another user lists that. Stored users can list both.
     fn maybe_narrow(&mut self, name: &str, user: usize) {
         let Some(host) = name.strip_prefix(EXTERNAL_PREFIX).and_then(|name| name.strip_prefix(DNS_PREFIX))
         else {

@@ -15,8 +15,8 @@ use tracing::{debug, error, warn};
 
 use quorate_api::wire::identity::IdentityCell;
 use quorate_api::wire::request::{
-    AdminRequest, Call, Channel, FormRequest, FormResponse, InitialNode, InternalRequest, Introduction,
-    Objection, Service, StatusQuery, Welcome,
+    Call, Channel, FormRequest, FormResponse, InitialNode, InternalRequest, Introduction, Objection, Service,
+    Welcome,
 };
 use quorate_base::env::rng::Randomness;
 use quorate_base::env::tasks::TaskResult;
@@ -321,12 +321,7 @@ impl Shared {
                 let is_node = there.cluster == self.own.cluster && there.member.id == node.id;
                 is_node && there.starts.last() != Some(&start)
             }
-            // An earlier version does not report its identity. It only accepts calls that are meant for it.
-            Some(FormResponse::Formed { welcome: None, .. }) => {
-                let status = AdminRequest::status(StatusQuery { state_hash: false });
-                self.channel.node(node.id).ask(call(status, IDENTIFY_MAX)).await.is_ok()
-            }
-            Some(FormResponse::Forming(_)) | None => false,
+            Some(FormResponse::Formed { welcome: None, .. } | FormResponse::Forming(_)) | None => false,
         }
     }
 

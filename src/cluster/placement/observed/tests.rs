@@ -51,7 +51,9 @@ fn report(node: u64, term: u64, operations: u64) -> Report {
         load: Load { operations, bytes: 0 },
         sample: Vec::new(),
     };
+    let half = Load { operations: operations / 2, bytes: 0 };
     Report {
+        usage: Usage { work: [(led.shard, Work { reads: half, writes: half })].into(), ..Usage::default() },
         node: NodeReport { node: NodeId(node), sync: Duration::from_millis(1), ..NodeReport::default() },
         led: match term {
             0 => Vec::new(),
@@ -227,7 +229,7 @@ fn the_average_load_follows_lasting_changes_only() {
 
     let mut after_split = report(1, 1, 400);
     after_split.led[0].epoch.bounds = 1;
-    setup.record_report(241, &Report { usage: Some(Default::default()), ..after_split.clone() });
+    setup.record_report(241, &Report { usage: Usage::default(), ..after_split.clone() });
     assert_eq!(setup.current_view(241).shards[&ShardId(9)].measured_for, None);
     setup.record_report(242, &after_split);
     assert_eq!(average_load(&mut setup, 242), 400, "the average starts anew with another range");
@@ -355,8 +357,7 @@ fn a_restarted_node_is_not_free_until_its_processors_are_known() {
     let mut is_free_after = |at_s, percent: Option<u64>| {
         let mut report = report(2, 0, 0);
         report.node.processor_percent = percent;
-        report.usage =
-            Some(Usage { processors: percent.map(|_| ProcessorUse::default()), ..Usage::default() });
+        report.usage = Usage { processors: percent.map(|_| ProcessorUse::default()), ..Usage::default() };
         setup.record_report(at_s, &report);
         setup.current_view(at_s).nodes[&NodeId(2)].is_free(&setup.policy)
     };

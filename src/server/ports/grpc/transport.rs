@@ -18,14 +18,12 @@ use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::convert::{
     etcd, history, merges, placement, recovery, transactions, transport as convert,
 };
-use quorate_api::wire::node_streams::forwards::STEPS_HEADER;
 use quorate_api::wire::proto::v1;
 use quorate_api::wire::proto::v1::append_frame::{Beat, Body, End};
 use quorate_api::wire::proto::v1::transport_server::Transport;
@@ -104,9 +102,7 @@ impl Transport for TransportService {
         request: Request<Streaming<v1::ForwardRequest>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
         self.endpoint.admit(&request)?;
-        let mut response = Response::new(self.forwards.responses(request.into_inner(), self.closing.clone()));
-        response.metadata_mut().insert(STEPS_HEADER, AsciiMetadataValue::from_static("1"));
-        Ok(response)
+        Ok(Response::new(self.forwards.responses(request.into_inner(), self.closing.clone())))
     }
 
     async fn vote(&self, request: Request<v1::VoteRequest>) -> Result<Response<v1::VoteResponse>, Status> {

@@ -237,17 +237,7 @@ pub(crate) async fn restore(given: &GivenRule, admin: &Admin, context: &Context)
 /// Sets the read replicas first: if the cluster refuses them, the rule stays as it was.
 async fn set_one(GivenRule { rule, read_replicas }: &GivenRule, admin: &Admin) -> Result<(), Error> {
     let (name, value) = (read_replicas::setting(&rule.prefix), read_replicas::encode(read_replicas));
-    match admin.arrange(Arrangement::SetSetting { name, value }, None).await {
-        // A node of an earlier release leads placement, and does not know the setting.
-        Err(Error::Invalid { field, .. }) if field == "setting" => {
-            if !read_replicas.is_empty() {
-                let reason =
-                    "the leader of placement does not support read replicas; upgrade all nodes, then retry";
-                return Err(Error::invalid("read_replicas", reason));
-            }
-        }
-        outcome => outcome?,
-    }
+    admin.arrange(Arrangement::SetSetting { name, value }, None).await?;
     admin.arrange(Arrangement::SetRule(rule.clone()), None).await
 }
 

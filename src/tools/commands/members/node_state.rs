@@ -8,7 +8,6 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
-use quorate_api::error::Error;
 use quorate_api::wire::request::OverviewQuery;
 use quorate_base::types::access::Level;
 use quorate_base::types::node::Duty;
@@ -204,15 +203,7 @@ pub async fn remove(args: RemoveArgs, context: &Context) -> Result<(), Failure> 
     let name = members.shown(node);
 
     let arrangement = Arrangement::RemoveNode { node };
-    let removed = admin.arrange(arrangement, None).await;
-    removed.map_err(|error| match error {
-        // A node of an earlier version does not know this request.
-        Error::Invalid { field, .. } if field == "arrangement" => Failure::bad_input(
-            "the cluster has nodes of an earlier version, which cannot remove a node; nothing was changed; retry after \
-             upgrading all nodes",
-        ),
-        other => members.in_error(other),
-    })?;
+    admin.arrange(arrangement, None).await.map_err(|error| members.in_error(error))?;
     let object = json!({ "node": node.0, "removed": true });
     context.print_result(object, &format!("{name} was removed from the cluster"))?;
     advise_on_certificate(&name, context);

@@ -176,9 +176,6 @@ fn failure(error: Error, has_plan: bool) -> Failure {
             Failure { message: Some(format!("{reason}; nothing was changed")), ..error.clone().into() }
         }
         Error::Unknown { reason, .. } => incomplete(Failure::error(""), reason),
-        Error::Internal(reason) if reason.contains("not implemented") => Failure::error(
-            "the node has an earlier release; upgrade all surviving nodes first; nothing was changed",
-        ),
         // The connection may have broken after the recovery had begun.
         _ if has_plan && !matches!(error.advice(), Advice::Fix | Advice::Stop) => {
             let reason = error.to_string().replace("; nothing was changed, retry", "");

@@ -21,7 +21,7 @@ use quorate_base::types::node::Identity;
 use quorate_base::types::overview::{Arrangement, Overview};
 use quorate_base::types::placement::ReportReply;
 use quorate_base::types::report::Report;
-use quorate_base::types::{GroupId, NodeId, ShardId};
+use quorate_base::types::{GroupId, NodeId};
 
 use crate::node::members::access::Access;
 use crate::node::members::member_list::Nodes;
@@ -134,12 +134,7 @@ impl PlacementClient {
 
     /// At least the groups that this node may have to wait for at its start, with placement's own one among the shards.
     pub async fn start_overview(&self, until: Instant) -> Result<Box<Overview>> {
-        let mut overview = self.ask(AdminRequest::start_overview(self.shared.me.node), until).await?;
-        // A leader up to 0.7.0 sends its usual overview.
-        if overview.shards.iter().all(|group| group.shard.id != ShardId::PLACEMENT) {
-            overview.shards.push(self.ask(AdminRequest::explain(ShardId::PLACEMENT), until).await?.shard);
-        }
-        Ok(overview)
+        self.ask(AdminRequest::start_overview(self.shared.me.node), until).await
     }
 
     /// All keyspaces, including deleted ones, from placement's leader.
