@@ -30,9 +30,3 @@ mod rewrite_driver;
 pub mod start;
 
 pub use start::{EXIT_BROKEN, Machine, Running, StartError, start};
-
-// The paths of earlier releases.
-#[doc(hidden)]
-pub use {
-    diagnostics::conditions, diagnostics::samples as history, ports::monitoring as http, request::context,
-};

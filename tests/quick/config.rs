@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use clap::{CommandFactory, Parser};
 use quorate::server::host_cell::HostCell;
-use quorate::server::http;
-use quorate::server::http::Check;
+use quorate::server::ports::monitoring::{self, Check};
 use quorate::server::start::config;
 use quorate::server::start::config::ConfigError;
 use quorate::server::start::config::flags::ServeFlags;
@@ -311,7 +310,7 @@ async fn the_http_listener_reports_health_and_stops_on_request() {
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let hosts = vec!["proxy.example".to_owned()];
-    let served = tokio::spawn(http::serve(
+    let served = tokio::spawn(monitoring::serve(
         listener,
         None,
         hosts,
@@ -340,7 +339,7 @@ async fn the_http_listener_reports_health_and_stops_on_request() {
 
     let (status, text) = ask(address, "/metrics").await;
     assert_eq!(status, 200);
-    assert!(text.contains("quorate_groups_failed_count 1"), "{text}");
+    assert!(text.contains("quorate_groups_failed 1"), "{text}");
     assert!(text.contains("process_resident_memory_bytes "), "{text}");
     assert_eq!(ask(address, "/nothing").await.0, 404);
 

@@ -20,30 +20,6 @@ const FLUSH_MAX: Duration = Duration::from_secs(1);
 
 const PACKAGES: [&str; 8] = ["base", "storage", "api", "client", "cluster", "server", "tools", "testkit"];
 
-/// Modules that have moved, with their former and present paths. Filters may still have the former ones.
-const MOVED: [(&str, &str); 20] = [
-    ("quorate_server::grpc", "quorate_server::ports"),
-    ("quorate_server::grpc", "quorate_server::ports::grpc"),
-    ("quorate_server::grpc::etcd::pages", "quorate_server::ports::etcd_json"),
-    ("quorate_server::grpc::etcd::json", "quorate_server::ports::etcd_json::translation"),
-    ("quorate_server::start::readiness_driver", "quorate_server::readiness::driver"),
-    ("quorate_server::start::startup_driver", "quorate_server::readiness::startup_driver"),
-    ("quorate_server::readiness_driver", "quorate_server::readiness::driver"),
-    ("quorate_server::startup_driver", "quorate_server::readiness::startup_driver"),
-    ("quorate_server::slow_requests", "quorate_server::diagnostics::slow_requests"),
-    ("quorate_server::start::history_driver", "quorate_server::ports::monitoring::history_driver"),
-    ("quorate_server::history_driver", "quorate_server::ports::monitoring::history_driver"),
-    ("quorate_server::http", "quorate_server::ports::monitoring"),
-    ("quorate_cluster::node::cluster", "quorate_cluster::node::members"),
-    ("quorate_cluster::node::cluster::members", "quorate_cluster::node::members::member_list"),
-    ("quorate_api::wire::appends", "quorate_api::wire::node_streams::appends"),
-    ("quorate_api::wire::forwards", "quorate_api::wire::node_streams::forwards"),
-    ("quorate_api::wire::snapshots", "quorate_api::wire::node_streams::snapshots"),
-    ("quorate_api::wire::outbox", "quorate_api::wire::streams::outbox"),
-    ("quorate_api::wire::exchange", "quorate_api::wire::streams::exchange"),
-    ("quorate_api::wire::tls::outside", "quorate_api::wire::http_client"),
-];
-
 /// The queue of log lines, once the log is installed.
 static LINES: OnceLock<Lines> = OnceLock::new();
 
@@ -140,7 +116,7 @@ where
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
 {
     let parsed = EnvFilter::builder()
-        .parse(with_moved_modules(&with_packages(filter)))
+        .parse(with_packages(filter))
         .map_err(|error| LogError::Filter { filter: filter.to_owned(), reason: error.to_string() })?;
     let registry = tracing_subscriber::registry().with(parsed);
     Ok(if json {
@@ -163,25 +139,6 @@ fn with_packages(filter: &str) -> String {
         PACKAGES.iter().map(in_package).chain([directive.to_owned()]).collect()
     });
     directives.collect::<Vec<_>>().join(",")
-}
-
-/// Repeats each directive for the modules that it covered before they moved. Of two directives with one path the later
-/// counts, so the repetitions come first, and those of longer paths last among them.
-fn with_moved_modules(filter: &str) -> String {
-    let mut directives: Vec<(&str, &str)> =
-        filter.split(',').map(|it| it.split_at(it.find(['[', '=']).unwrap_or(it.len()))).collect();
-    directives.sort_by_key(|(path, _)| path.len());
-    let mut repeated = String::new();
-    for (path, rest) in directives {
-        for (former, present) in MOVED {
-            if let Some(inner) = path.strip_prefix(former) {
-                repeated += &format!("{present}{inner}{rest},");
-            } else if former.starts_with(path) && !present.starts_with(path) {
-                repeated += &format!("{present}{rest},");
-            }
-        }
-    }
-    repeated + filter
 }
 
 fn json_layer<S, W>(writer: W) -> impl tracing_subscriber::Layer<S>
@@ -231,24 +188,6 @@ mod tests {
         assert_eq!(line["message"], "leader changed");
         assert_eq!(line["shard"], 7);
         assert_eq!(line["level"], "INFO");
-    }
-
-    #[test]
-    fn former_paths_select_modules_that_have_moved() {
-        let selects = |filter: &str| {
-            let subscriber = subscriber(filter, false, false, io::sink).unwrap();
-            tracing::subscriber::with_default(subscriber, || {
-                [
-                    tracing::enabled!(target: "quorate_server::ports::grpc::kv", tracing::Level::DEBUG),
-                    tracing::enabled!(target: "quorate_server::ports::http_api", tracing::Level::DEBUG),
-                    tracing::enabled!(target: "quorate_server::readiness::driver", tracing::Level::DEBUG),
-                ]
-            })
-        };
-        assert_eq!(selects("info"), [false, false, false]);
-        assert_eq!(selects("info,quorate::server::grpc=debug"), [true, true, false]);
-        assert_eq!(selects("quorate_server::grpc::kv=info,quorate_server::grpc=debug"), [false, true, false]);
-        assert_eq!(selects("info,quorate::server::start=debug"), [false, false, true]);
     }
 
     #[test]

@@ -216,12 +216,12 @@ pub fn replica_quarantined() {
 
 /// Sets the number of quarantined replicas of this node.
 pub fn replicas_quarantined(count: usize) {
-    REPLICAS_QUARANTINED.set(count as f64);
+    metrics::gauge!(REPLICAS_QUARANTINED).set(count as f64);
 }
 
 /// Sets the number of replicas whose last rebuilds have failed.
 pub fn rebuilds_stuck(count: usize) {
-    REBUILDS_STUCK.set(count as f64);
+    metrics::gauge!(REBUILDS_STUCK).set(count as f64);
 }
 
 /// Records bytes that were read to compare replicas.
@@ -242,9 +242,9 @@ pub fn checkpoint_age(age: Duration) {
 
 /// Sets the number of groups with a replica on this node, how many it leads, and how many have failed.
 pub fn groups(all: usize, leading: usize, failed: usize) {
-    GROUPS.set(all as f64);
-    LEADERS.set(leading as f64);
-    GROUPS_FAILED.set(failed as f64);
+    metrics::gauge!(GROUPS).set(all as f64);
+    metrics::gauge!(LEADERS).set(leading as f64);
+    metrics::gauge!(GROUPS_FAILED).set(failed as f64);
 }
 
 /// Sets the number of groups with a replica on this node that have no leader, and the longest time for which one has had none.
@@ -387,7 +387,6 @@ mod tests {
             "quorate_request_duration_seconds_bucket{kind=\"get\",le=\"0.005\"} 1",
             "quorate_queue_depth_items{queue=\"writes\"} 12",
             "quorate_groups 2",
-            "quorate_groups_count 2",
             "# TYPE process_cpu_seconds_total counter",
         ] {
             assert!(text.contains(line), "{line} is not in\n{text}");
@@ -423,21 +422,19 @@ mod tests {
             CERTIFICATE_DUE,
             TOKENS_DUE,
             CONNECTIONS,
-            GROUPS.0,
-            LEADERS.0,
-            GROUPS_FAILED.0,
+            GROUPS,
+            LEADERS,
+            GROUPS_FAILED,
             WITHOUT_LEADER,
             NODES_SILENT,
             LACKING_REPLICAS,
             LACKING_READ_REPLICAS,
-            REPLICAS_QUARANTINED.0,
-            REBUILDS_STUCK.0,
+            REPLICAS_QUARANTINED,
+            REBUILDS_STUCK,
         ];
         for (index, Declared(name, _, _, help)) in DECLARED.iter().enumerate() {
             assert!(
-                counts.contains(name)
-                    || help.starts_with("Former name of ")
-                    || units.iter().any(|unit| name.ends_with(&format!("_{unit}"))),
+                counts.contains(name) || units.iter().any(|unit| name.ends_with(&format!("_{unit}"))),
                 "{name}"
             );
             assert!(help.ends_with('.'), "{name}: {help}");

@@ -49,7 +49,3 @@ pub use key::{Key, KeyRange, Value};
 pub use log::Position;
 pub use timestamp::Timestamp;
 pub use ttl::Ttl;
-
-// The path of earlier releases.
-#[doc(hidden)]
-pub use samples as history;

@@ -28,7 +28,3 @@ pub mod directory;
 pub mod accept;
 pub mod connect;
 pub mod other_server;
-
-// The released path of the HTTP client.
-#[doc(hidden)]
-pub use crate::wire::http_client as outside;

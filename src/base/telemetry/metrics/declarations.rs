@@ -13,9 +13,9 @@ pub(super) const LARGE_WRITE_WAIT: &str = "quorate_large_write_wait_seconds";
 pub(super) const PROPOSALS: &str = "quorate_proposals_total";
 pub(super) const APPLY_BATCH_ENTRIES: &str = "quorate_apply_batch_entries";
 pub(super) const APPLY_LAG: &str = "quorate_apply_lag_entries";
-pub(super) const GROUPS: Renamed = Renamed("quorate_groups", "quorate_groups_count");
-pub(super) const LEADERS: Renamed = Renamed("quorate_leaders", "quorate_leaders_count");
-pub(super) const GROUPS_FAILED: Renamed = Renamed("quorate_groups_failed", "quorate_groups_failed_count");
+pub(super) const GROUPS: &str = "quorate_groups";
+pub(super) const LEADERS: &str = "quorate_leaders";
+pub(super) const GROUPS_FAILED: &str = "quorate_groups_failed";
 pub(super) const WITHOUT_LEADER: &str = "quorate_groups_without_leader";
 pub(super) const WITHOUT_LEADER_TIME: &str = "quorate_without_leader_seconds";
 pub(super) const NODES_SILENT: &str = "quorate_nodes_silent";
@@ -30,10 +30,9 @@ pub(super) const CHECKPOINT_DURATION: &str = "quorate_checkpoint_duration_second
 pub(super) const QUEUE_DEPTH: &str = "quorate_queue_depth_items";
 pub(super) const REPLICAS_COMPARED: &str = "quorate_replica_comparisons_total";
 pub(super) const REPLICAS_DIFFER: &str = "quorate_replica_differences_total";
-pub(super) const REPLICAS_QUARANTINED: Renamed =
-    Renamed("quorate_replicas_quarantined", "quorate_replicas_quarantined_count");
+pub(super) const REPLICAS_QUARANTINED: &str = "quorate_replicas_quarantined";
 pub(super) const QUARANTINES: &str = "quorate_quarantines_total";
-pub(super) const REBUILDS_STUCK: Renamed = Renamed("quorate_rebuilds_stuck", "quorate_rebuilds_stuck_count");
+pub(super) const REBUILDS_STUCK: &str = "quorate_rebuilds_stuck";
 pub(super) const SCRUBBED: &str = "quorate_scrubbed_bytes_total";
 pub(super) const SCRUB_AGE: &str = "quorate_scrub_age_seconds";
 pub(super) const FREE_SPACE: &str = "quorate_free_space_bytes";
@@ -57,18 +56,6 @@ pub(super) const CERTIFICATE_DUE: &str = "quorate_certificate_renewal_due";
 pub(super) const TOKENS_DUE: &str = "quorate_token_renewals_due";
 pub(super) const LOG_LINES_DROPPED: &str = "quorate_log_lines_dropped_total";
 pub(super) const BUILD_INFO: &str = "quorate_build_info";
-
-/// A gauge with its current and its former name, for existing dashboards. The former names end in `_count`,
-/// which Prometheus tools take for a part of a histogram.
-pub(super) struct Renamed(pub(super) &'static str, pub(super) &'static str);
-
-impl Renamed {
-    pub(super) fn set(&self, value: f64) {
-        let Renamed(name, earlier) = *self;
-        metrics::gauge!(name).set(value);
-        metrics::gauge!(earlier).set(value);
-    }
-}
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Kind {
@@ -136,17 +123,14 @@ pub(super) const DECLARED: &[Declared] = &[
         Unit::Count,
         "Log entries not yet applied, in the group that lags most.",
     ),
-    Declared(GROUPS.0, Kind::Gauge, Unit::Count, "Groups with a replica on this node."),
-    Declared(GROUPS.1, Kind::Gauge, Unit::Count, "Former name of quorate_groups."),
-    Declared(LEADERS.0, Kind::Gauge, Unit::Count, "Groups led by this node."),
-    Declared(LEADERS.1, Kind::Gauge, Unit::Count, "Former name of quorate_leaders."),
+    Declared(GROUPS, Kind::Gauge, Unit::Count, "Groups with a replica on this node."),
+    Declared(LEADERS, Kind::Gauge, Unit::Count, "Groups led by this node."),
     Declared(
-        GROUPS_FAILED.0,
+        GROUPS_FAILED,
         Kind::Gauge,
         Unit::Count,
         "Groups whose replica on this node has failed. Alert when it is above 0: the log has the reason.",
     ),
-    Declared(GROUPS_FAILED.1, Kind::Gauge, Unit::Count, "Former name of quorate_groups_failed."),
     Declared(
         WITHOUT_LEADER,
         Kind::Gauge,
@@ -226,25 +210,18 @@ pub(super) const DECLARED: &[Declared] = &[
         "Replicas of this node that were quarantined because they differed. Alert when it rises.",
     ),
     Declared(
-        REPLICAS_QUARANTINED.0,
+        REPLICAS_QUARANTINED,
         Kind::Gauge,
         Unit::Count,
         "Quarantined replicas of this node that are not rebuilt yet. Alert when it stays above 0.",
     ),
     Declared(
-        REPLICAS_QUARANTINED.1,
-        Kind::Gauge,
-        Unit::Count,
-        "Former name of quorate_replicas_quarantined.",
-    ),
-    Declared(
-        REBUILDS_STUCK.0,
+        REBUILDS_STUCK,
         Kind::Gauge,
         Unit::Count,
         "Quarantined replicas of this node that repeatedly failed to be rebuilt. Alert when it is above 0: \
          the log has the reason.",
     ),
-    Declared(REBUILDS_STUCK.1, Kind::Gauge, Unit::Count, "Former name of quorate_rebuilds_stuck."),
     Declared(
         SCRUBBED,
         Kind::Counter,
