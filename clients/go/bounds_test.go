@@ -78,14 +78,6 @@ func TestBoundsFollowTheConditionsOfAWriteAndHaveTheirOwnError(t *testing.T) {
 	})
 }
 
-func TestNodeWithoutBoundsAsksForAnUpgrade(t *testing.T) {
-	earlier := &failure{reason: "INVALID", field: "conditions.must", isFromNode: true}
-	scripted(t, []any{earlier, broken, earlier}, func(t *testing.T, db *Client, _ *script) {
-		says(t, is(t, errorOf(db.Add(t.Context(), "k", 1, AtMost(1))), ErrInvalid), "upgrade all nodes")
-		is(t, errorOf(db.Add(t.Context(), "k", 1, AtMost(1))), ErrUnknownOutcome)
-	})
-}
-
 func TestTransactionKeepsTheTightestBoundsOfAllItsAdditions(t *testing.T) {
 	scripted(t, []any{scanned(), added(0)}, func(t *testing.T, db *Client, s *script) {
 		is(t, db.Transact(t.Context(), func(tx *Tx) error {

@@ -138,9 +138,7 @@ func (c *Client) get(ctx context.Context, call, key string, opts []Option) (Time
 
 	response := responses[0]
 	c.sender.direct.observe(get.target, response.Answered)
-	if err := c.observe(response.Answered, response.Answered.AsOf, o.freshness); err != nil {
-		return TimedEntry{}, err
-	}
+	c.sender.clock.observe(response.Answered)
 	if response.Found == nil {
 		return TimedEntry{}, notFound(key)
 	}
@@ -190,9 +188,7 @@ func readSnapshot[E any](
 
 	var asOf uint64
 	for _, answer := range responses[0].Answered {
-		if err := c.observe(&answer, answer.AsOf, o.freshness); err != nil {
-			return nil, 0, err
-		}
+		c.sender.clock.observe(&answer)
 		asOf = max(asOf, answer.AsOf)
 	}
 	for i, item := range responses[0].Items {
@@ -257,13 +253,4 @@ func (c *Client) method(m *method) *method {
 		return m.apart(useUrgent)
 	}
 	return m
-}
-
-// observe notes the time of an answer, and checks that it is of the requested moment.
-func (c *Client) observe(answer *answered, asOf uint64, wanted *freshness) error {
-	c.sender.clock.observe(answer)
-	if wanted != nil && wanted.At != nil && *wanted.At != asOf {
-		return invalid("At", "the node has ignored it, because it has an earlier release; upgrade it")
-	}
-	return nil
 }

@@ -9,7 +9,6 @@ import (
 	"encoding/base64"
 	"encoding/binary"
 	"errors"
-	"fmt"
 	"io"
 	"net"
 	"net/http"
@@ -170,11 +169,8 @@ func (r *response) status() *failure {
 	switch code := get("Grpc-Status"); {
 	case code == statusOK:
 		return failureEnd
-	case code == statusUnimplemented && r.method.firstRelease != "":
-		const format = "%s does not support %s; upgrade the nodes to %s or later"
-		return &failure{reason: "INVALID", message: fmt.Sprintf(format, r.conn.address, r.method.path, r.method.firstRelease)}
 	case code == statusUnimplemented:
-		f := noAnswer(r.conn.address, "this is a port of another API, such as etcd's, or an old node; "+portAdvice)
+		f := noAnswer(r.conn.address, "this is a port of another API, such as etcd's; "+portAdvice)
 		f.isUnimplemented = true
 		return f
 	default:

@@ -17,8 +17,7 @@ type method struct {
 	clusterField uint64
 	idField      uint64 // 0 for a read
 	fitsStream   bool
-	use          use    // any other than useSmall does not wait behind the limits of attempts in progress
-	firstRelease string // empty if all releases have it
+	use          use // any other than useSmall does not wait behind the limits of attempts in progress
 }
 
 var (
@@ -29,7 +28,7 @@ var (
 	methodDeleteRange   = &method{path: "/quorate.v1.Kv/DeleteRange", clusterField: 4, idField: 3}
 	methodScan          = &method{path: "/quorate.v1.Kv/Scan", clusterField: 8}
 	methodWatch         = &method{path: "/quorate.v1.Kv/Watch", clusterField: 7}
-	methodKeyHistory    = &method{path: "/quorate.v1.Kv/KeyHistory", clusterField: 4, firstRelease: "0.6.0"}
+	methodKeyHistory    = &method{path: "/quorate.v1.Kv/KeyHistory", clusterField: 4}
 	methodLocate        = &method{path: "/quorate.v1.Placement/Locate", clusterField: 2}
 	methodListKeyspaces = &method{path: "/quorate.v1.Administration/ListKeyspaces", clusterField: 1}
 	methodHealth        = &method{path: "/grpc.health.v1.Health/Check"}

@@ -99,9 +99,7 @@ func (s *scan) nextPage(ctx context.Context) ([]Entry, error) {
 
 	var entries []Entry
 	for _, page := range pages {
-		if err := s.client.observe(page.Answered, page.AsOf, s.rest.Freshness); err != nil {
-			return nil, err
-		}
+		s.client.sender.clock.observe(page.Answered)
 		for _, item := range page.Items {
 			entries = append(entries, newEntry(item.Key, item.Value, item.Version, item.TTLS))
 		}

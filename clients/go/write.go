@@ -7,7 +7,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"slices"
 	"sync"
 	"time"
 )
@@ -173,7 +172,7 @@ func (w *preparedWrite) send(ctx context.Context, pending pendingWrite) (Written
 	responses, f := send(ctx, w.sender, write, w.isAnswer)
 	if f != nil {
 		resolve := func(ctx context.Context) (Written, error) { return w.send(ctx, pending) }
-		return Written{}, pending.toError(w.explain(f), resolve)
+		return Written{}, pending.toError(f, resolve)
 	}
 
 	response := responses[0]
@@ -190,16 +189,6 @@ func (w *preparedWrite) isAnswer(response *writeResponse) bool {
 		return len(response.Done.Numbers) == w.additions
 	}
 	return response.ConditionFailed != nil && response.ConditionFailed.Condition < uint32(len(w.conditions))
-}
-
-// explain replaces the message of a node up to 0.8.0, which takes a bound for a condition without a kind.
-func (w *preparedWrite) explain(f *failure) *failure {
-	if f.reason != "INVALID" || f.field != "conditions.must" || !slices.ContainsFunc(w.conditions, condition.isBound) {
-		return f
-	}
-	explained := *f
-	explained.message = "a node of the cluster does not support bounds; upgrade all nodes"
-	return &explained
 }
 
 func (w *preparedWrite) refusal(failed *writeResponseConditionFailed) error {

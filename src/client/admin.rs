@@ -191,7 +191,7 @@ impl Admin {
     }
 
     /// Like [`Admin::recover`], but refused unless all `running` nodes continue. Name every node that has answered this program:
-    /// the survivors take a node behind a cut link for lost. Nodes up to 0.7.0 ignore the list.
+    /// the survivors take a node behind a cut link for lost.
     pub async fn recover_keeping(
         &self,
         address: &str,

@@ -222,17 +222,10 @@ impl Kv {
         }
     }
 
-    /// Advances the session to the timestamp of an answer. Fails if the read asked for another timestamp.
-    fn observe_answer(&self, read: ReadKind, as_of: Timestamp) -> Result<()> {
+    /// Advances the session to the timestamp of an answer.
+    fn observe_answer(&self, as_of: Timestamp) {
         if let Some(seen) = &self.session {
             seen.fetch_max(as_of.0, Ordering::SeqCst);
-        }
-
-        match read.at() {
-            Some(at) if at != as_of => {
-                Err(Error::invalid("at", "the node has an earlier version; upgrade it"))
-            }
-            Some(_) | None => Ok(()),
         }
     }
 
@@ -328,12 +321,12 @@ impl Kv {
         Ok(Found { found: found.map(Versioned::from), answered })
     }
 
-    /// Like [`Kv::get`], with the time to live. Nodes of earlier versions do not return it. Cancel-safe.
+    /// Like [`Kv::get`], with the time to live. Cancel-safe.
     pub async fn get_with_ttl(&self, key: Key, options: ReadOptions) -> Result<Found<Option<StoredValue>>> {
         let request = KeyRequest::get(Get { key, read: self.read_kind(options.read) })
             .within(self.keyspace_position(None));
         let (found, answered) = self.sender.send(request, options.deadline).await?;
-        self.observe_answer(options.read, answered.as_of)?;
+        self.observe_answer(answered.as_of);
         Ok(Found { found, answered })
     }
 
@@ -346,7 +339,7 @@ impl Kv {
         Ok(FoundAll { found: found.into_iter().map(|found| found.map(Versioned::from)).collect(), answered })
     }
 
-    /// Like [`Kv::batch_get`], with the times to live. Nodes of earlier versions do not return them. Cancel-safe.
+    /// Like [`Kv::batch_get`], with the times to live. Cancel-safe.
     pub async fn batch_get_with_ttl(
         &self,
         keys: Vec<Key>,
@@ -356,7 +349,7 @@ impl Kv {
         let request = KeyRequest::batch_get(get).within(self.keyspace_position(None));
         let (found, answered) = self.sender.send(request, options.deadline).await?;
 
-        answered.iter().try_for_each(|answered| self.observe_answer(options.read, answered.as_of))?;
+        answered.iter().for_each(|answered| self.observe_answer(answered.as_of));
         Ok((found, answered))
     }
 
@@ -377,7 +370,7 @@ impl Kv {
     /// that was acknowledged before this call. The stream ends after `limit` versions, and after an error.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for keys of etcd clients, and at a node before 0.6.0.
+    /// [`Error::Invalid`] for keys of etcd clients.
     pub fn history(&self, key: Key, limit: Option<NonZeroU32>) -> BoxStream<'static, Result<HistoryPage>> {
         let first = (self.for_one_cluster(), Some(KeyHistory { key, below: None, limit }));
         let pages = futures::stream::try_unfold(first, |(kv, query)| async move {
@@ -466,7 +459,7 @@ impl Kv {
     /// the value is not a number, and nothing was changed. Such additions to one key never conflict with each other.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if no number gives a sum within the bounds. [`Error::Unavailable`] until all nodes have 0.9.0 or later.
+    /// [`Error::Invalid`] if no number gives a sum within the bounds.
     pub async fn add_within(
         &self,
         key: Key,
@@ -527,29 +520,8 @@ impl Kv {
             return Err(Error::invalid("operations", "a write needs at least one"));
         }
 
-        let has_no_empty_key =
-            requirements.iter().filter_map(Requirement::condition).all(|it| !it.key().is_empty());
         let kind = WriteKind::of(requirements, operations);
-        let has_ranges = matches!(kind, WriteKind::WithRanges { .. });
-
-        let (id, outcome, answered) = match self.send_write(kind, None, options).await {
-            // A node of an earlier release decodes a condition on a range as a condition with an empty key.
-            Err(Error::Invalid { field, reason })
-                if has_ranges
-                    && has_no_empty_key
-                    && field == "conditions.key"
-                    && reason.contains("at least 1 byte") =>
-            {
-                let reason = "a node of the cluster does not support conditions on ranges; upgrade all nodes";
-                return Err(Error::invalid("conditions.no_other_keys", reason));
-            }
-            // To such a node, a bound is a condition of no kind.
-            Err(Error::Invalid { field, .. }) if field == "conditions.must" => {
-                let reason = "a node of the cluster does not support bounds; upgrade all nodes";
-                return Err(Error::invalid("bounds", reason));
-            }
-            written => written?,
-        };
+        let (id, outcome, answered) = self.send_write(kind, None, options).await?;
 
         let (outcome, numbers) = match outcome {
             WriteAnswer::Done { version, deleted, numbers, .. } => {
@@ -685,7 +657,7 @@ impl Kv {
             }
         };
 
-        self.observe_answer(ReadKind::Linearizable, answered.as_of)?;
+        self.observe_answer(answered.as_of);
         Ok((id, outcome, answered))
     }
 }

@@ -176,7 +176,7 @@ impl ScanState {
         };
         let request = KeyRequest::scan(scan).within(self.kv.keyspace_position(self.resume.take()));
         let page = self.kv.sender.send(request, self.scan.options.deadline).await?;
-        self.kv.observe_answer(self.scan.options.read, page.as_of)?;
+        self.kv.observe_answer(page.as_of);
 
         // A snapshot of all shards has no border: each shard had reached its timestamp before any merge.
         self.snapshot = self.at.map(ConsistentSnapshot::at).or(page.rest_snapshot.clone());

@@ -11,7 +11,7 @@ use quorate::types::request::Mutation;
 use quorate::types::{Key, KeyRange};
 
 use super::{all, get};
-use crate::fake::{Cluster, Fault};
+use crate::fake::Cluster;
 
 fn with_seats(names: &[&str]) -> (Cluster, Kv) {
     let cluster = Cluster::new();
@@ -224,13 +224,4 @@ async fn a_scan_of_a_hash_keyspace_is_refused() {
     let refusal = refusal_of_booking(&kv).await;
     assert!(refusal.contains("cannot scan a hash keyspace"), "{refusal}");
     assert!(cluster.state().data.is_empty());
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_refusal_of_an_older_node_asks_for_an_upgrade() {
-    let (cluster, kv) = with_seats(&["ann"]);
-    let without_key = Error::invalid("conditions.key", "a key must have at least 1 byte");
-    cluster.state().every_write = Some(Fault::Refuse(without_key));
-    let refusal = refusal_of_booking(&kv).await;
-    assert!(refusal.ends_with("on ranges; upgrade all nodes; nothing was changed"), "{refusal}");
 }

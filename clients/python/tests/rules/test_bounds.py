@@ -10,7 +10,7 @@ from quorate._rules.bounds import Bounds
 from quorate.v1.kv_pb2 import READ_KIND_UNSPECIFIED
 
 from . import test_transaction_scans as scans
-from .script import UNKNOWN, Script, condition_failed, done, refusal
+from .script import UNKNOWN, Script, condition_failed, done
 from .test_transactions import batch, run
 
 LOWEST, HIGHEST = -(2**63), 2**63 - 1
@@ -60,14 +60,6 @@ def test_bound_that_every_number_keeps_is_clamped():
 def test_bound_that_no_number_keeps_is_invalid(amount, bounds):
     with pytest.raises(quorate.Invalid, match="invalid at_"):
         ops.add("a", amount, **bounds)
-
-
-def test_refusal_of_an_earlier_release_says_to_upgrade():
-    script = Script(otherwise=refusal("invalid", field="conditions.must"))
-    with pytest.raises(quorate.Invalid, match="does not support bounds; upgrade all nodes"):
-        script.run(script.keys.write([ops.add("a", 1, at_most=1)]))
-    with pytest.raises(quorate.Invalid, match="the node says"):
-        script.run(script.keys.write([ops.add("a", 1)], [ops.Condition(key=b"a")]))
 
 
 def test_transaction_counts_its_earlier_additions_and_keeps_the_tightest_bounds():

@@ -6,7 +6,6 @@ import pytest
 
 import quorate
 from quorate import ops
-from quorate._rules import failures
 from quorate._rules.history import read_history
 from quorate._rules.keys import LINEARIZABLE, read_mode
 from quorate._rules.scans import Scan
@@ -101,16 +100,6 @@ def test_history_refuses_the_limit_zero_which_nodes_read_as_no_limit():
         script.run(read_history(script.keys, "k", 0))
 
 
-def test_history_at_an_old_node_asks_for_an_upgrade_without_a_retry():
-    unimplemented = failures.of_status("a", "UNIMPLEMENTED", b"")
-    script = Script(unimplemented, unimplemented, found())
-    with pytest.raises(quorate.Invalid, match=r"upgrade the nodes to 0\.6\.0"):
-        script.run(read_history(script.keys, "k", None))
-    assert (script.addresses, script.time) == ("a", 0)
-    # All nodes have Get, so there the cause is a wrong endpoint, and another one can be right.
-    assert script.run(script.keys.get("k")).value == b"v"
-
-
 def test_session_sends_the_highest_time_that_it_has_seen():
     script = Script(done(as_of=7), found(as_of=9), found(as_of=8), found(), found())
     session, follower = script.keys.with_session(), read_mode(follower=True)
@@ -119,15 +108,6 @@ def test_session_sends_the_highest_time_that_it_has_seen():
         script.run(keys.get("k", follower))
     assert [request.freshness.after for request in script.requests[1:4]] == [7, 9, 9]
     assert (script.requests[4].read, script.requests[4].HasField("freshness")) == (READ_KIND_FOLLOWER, False)
-
-
-def test_answer_of_another_moment_is_refused():
-    script = Script(found(as_of=5), found(as_of=6), page(b"a", as_of=6))
-    assert script.run(script.keys.get("k", read_mode(at=5))).value == b"v"
-    with pytest.raises(quorate.Invalid, match="earlier version"):
-        script.run(script.keys.get("k", read_mode(at=5)))
-    with pytest.raises(quorate.Invalid, match="earlier version"):
-        scan_keys(script, mode=read_mode(at=5))
 
 
 def test_read_of_a_removed_moment_raises_history_lost():

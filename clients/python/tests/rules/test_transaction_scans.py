@@ -12,8 +12,6 @@ from quorate.v1.kv_pb2 import BatchGetResponse, KeyRange, ScanResponse
 
 from .script import Script, condition_failed, done, refusal
 
-EMPTY_KEY = refusal("invalid", field="conditions.key", reason="a key must have at least 1 byte")
-
 
 def page(keys="", version=1, **fields):
     """Each letter is a key, and has itself as its value."""
@@ -213,23 +211,3 @@ def test_seventeenth_range_is_refused_and_not_added():
     script = Script(*[page()] * 17, done())
     run_and_write(script, function)
     assert len(script.requests[-1].conditions) == 16
-
-
-def test_refusal_of_an_earlier_release_says_to_upgrade():
-    with pytest.raises(quorate.Invalid, match="upgrade all nodes") as raised:
-        run_and_write(Script(page("b"), EMPTY_KEY), lambda txn: txn.scan())
-    assert raised.value.field == "conditions.no_other_keys"
-
-
-@pytest.mark.parametrize(
-    ("condition", "failure"),
-    [
-        (ops.Condition(version=1), EMPTY_KEY),
-        (ops.absent("k" * 2048), refusal("invalid", field="conditions.key", reason="exceed the limit")),
-    ],
-)
-def test_refusal_of_a_wrong_key_stays(condition, failure):
-    script = Script(failure)
-    with pytest.raises(quorate.Invalid) as raised:
-        script.run(script.keys.write([ops.delete("k")], [condition, ops.no_other_keys(prefix="a")]))
-    assert raised.value.field == "conditions.key"

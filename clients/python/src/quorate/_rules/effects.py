@@ -42,8 +42,6 @@ class Method:
     is_stream: bool = False
     field: str = ""
     """The name of its requests and answers in a call of `REQUESTS`. Empty: it is always a call."""
-    first_release: str = ""
-    """The release that has added this read. Empty: all nodes have it."""
 
 
 GET = Method("/quorate.v1.Kv/Get", kv_pb2.GetResponse, field="get")
@@ -53,7 +51,7 @@ DELETE_RANGE = Method("/quorate.v1.Kv/DeleteRange", kv_pb2.DeleteRangeResponse)
 SCAN = Method("/quorate.v1.Kv/Scan", kv_pb2.ScanResponse, is_stream=True)
 WATCH = Method("/quorate.v1.Kv/Watch", kv_pb2.WatchResponse, is_stream=True)
 FOLLOW = Method("/quorate.v1.Kv/Follow", kv_pb2.FollowResponse)
-KEY_HISTORY = Method("/quorate.v1.Kv/KeyHistory", kv_pb2.KeyHistoryResponse, first_release="0.6.0")
+KEY_HISTORY = Method("/quorate.v1.Kv/KeyHistory", kv_pb2.KeyHistoryResponse)
 REQUESTS = Method("/quorate.v1.Kv/Requests", kv_pb2.AnswerBatch, is_stream=True)
 LOCATE = Method("/quorate.v1.Placement/Locate", placement_pb2.LocateResponse)
 LIST_KEYSPACES = Method("/quorate.v1.Administration/ListKeyspaces", admin_pb2.ListKeyspacesResponse)

@@ -10,11 +10,8 @@ from dataclasses import dataclass, replace
 from google.protobuf.message import DecodeError
 from google.rpc.status_pb2 import Status
 
-from quorate._rules.bounds import is_bound
-from quorate._rules.effects import Method
 from quorate.errors import Denied, Full, HistoryLost, Invalid, QuorateError, Unavailable
 from quorate.v1.error_pb2 import EFFECT_NONE, ErrorDetail
-from quorate.v1.kv_pb2 import DeleteRangeRequest, WriteRequest
 
 RETRY_SOON = 0.05
 # A failure after this time without an answer is no refusal of the connection.
@@ -130,46 +127,13 @@ def of_status(address: str, text: str, trailer: bytes) -> Failure:
     )
 
 
-def of_method(address: str, method: Method, failure: Failure) -> Failure:
-    """Makes the failure final if the node is older than the method."""
-    if not (failure.is_unimplemented and method.first_release):
-        return failure
-    advice = f"upgrade the nodes to {method.first_release} or later"
-    return Failure("INVALID", f"{address} does not support {method.path}; {advice}")
-
-
-def of_write(request: WriteRequest | DeleteRangeRequest, failure: Failure) -> Failure:
-    """Explains the refusal of an earlier release, which does not know a kind of condition."""
-    if not isinstance(request, WriteRequest):
-        return failure
-    if failure.subject == "conditions.must" and any(map(is_bound, request.conditions)):
-        return _unsupported(failure, "conditions.must", "bounds")
-    if _is_refusal_of_range(request, failure):
-        return _unsupported(failure, "conditions.no_other_keys", "conditions on ranges")
-    return failure
-
-
-def _is_refusal_of_range(request: WriteRequest, failure: Failure) -> bool:
-    """An earlier release takes a range for a condition with an empty key."""
-    # The same field is refused for a key that is too long, and that limit depends on the keyspace.
-    if failure.subject != "conditions.key" or "at least 1 byte" not in failure.message:
-        return False
-    without_key = [condition for condition in request.conditions if not condition.key]
-    return bool(without_key) and all(condition.HasField("no_other_keys") for condition in without_key)
-
-
-def _unsupported(failure: Failure, field: str, feature: str) -> Failure:
-    reason = f"a node of the cluster does not support {feature}; upgrade all nodes"
-    return replace(failure, message=f"{field}: {reason}; nothing was changed", subject=field)
-
-
 def _with_advice_on_port(text: str) -> str:
     """The request is still retried, because another endpoint may be right, or a proxy may recover."""
     advice = "use the port for clients, 7400 by default"
     if text.endswith("status: 404"):
         return f"this is a port for HTTP (status 404); {advice}"
     if text == "UNIMPLEMENTED":
-        return f"UNIMPLEMENTED: this is a port of another API, such as etcd's, or an old node; {advice}"
+        return f"UNIMPLEMENTED: this is a port of another API, such as etcd's; {advice}"
     return text
 
 

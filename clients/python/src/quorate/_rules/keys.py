@@ -15,7 +15,7 @@ from quorate._rules.effects import BATCH_GET, DELETE_RANGE, FOLLOW, GET, SCAN, W
 from quorate._rules.ids import PendingWrite
 from quorate._rules.leaders import Shortcut
 from quorate._rules.sender import Lane, Sender
-from quorate.errors import ConditionFailed, Invalid, LockLost, OutOfBounds, QuorateError, UnknownOutcome
+from quorate.errors import ConditionFailed, LockLost, OutOfBounds, QuorateError, UnknownOutcome
 from quorate.types import Data, Entry, Time, Written
 from quorate.v1 import kv_pb2
 from quorate.v1.kv_pb2 import Answered, Condition, Freshness, KeyRange, Operation
@@ -139,7 +139,7 @@ class Keys:
         response = yield from self.sender.read(GET, request, self.deadline(), None, self.lane, shortcut)
         if shortcut is not None:
             shortcut.observe(response.answered)
-        self.observe(response.answered, response.answered.as_of, mode)
+        self.observe(response.answered, response.answered.as_of)
         return _entry(request.key, response)
 
     def get_many(self, keys: Iterable[Data], mode: ReadMode = LINEARIZABLE) -> Steps[list[Entry | None]]:
@@ -160,7 +160,7 @@ class Keys:
         for answered in response.answered:
             if shortcut is not None:
                 shortcut.observe(answered)
-            self.observe(answered, answered.as_of, mode)
+            self.observe(answered, answered.as_of)
         entries = [_entry(key, item) for key, item in zip(request.keys, response.items, strict=True)]
         return entries, max((answered.as_of for answered in response.answered), default=0)
 
@@ -284,13 +284,11 @@ class Keys:
         kind = kv_pb2.READ_KIND_FOLLOWER if mode.is_follower else kv_pb2.READ_KIND_UNSPECIFIED
         return {"keyspace": self.keyspace, "read": kind, "freshness": mode.freshness}
 
-    def observe(self, answered: Answered, as_of: int, mode: ReadMode = LINEARIZABLE) -> None:
-        """Notes the times of an answer, and checks that it is of the requested moment."""
+    def observe(self, answered: Answered, as_of: int) -> None:
+        """Notes the times of an answer."""
         self.sender.ids.observe(answered)
         if self.session is not None:
             self.session.observe(as_of)
-        if mode.freshness is not None and mode.freshness.HasField("at") and mode.freshness.at != as_of:
-            raise Invalid("the node has ignored `at`, because it has an earlier version; upgrade it")
 
     @contextmanager
     def resolvable(self, again: Callable[[UUID], Steps[Any]]) -> Iterator[None]:

@@ -14,7 +14,7 @@ from google.protobuf.empty_pb2 import Empty
 from quorate._rules import retries
 from quorate._rules.conflict_lines import ConflictLines
 from quorate._rules.effects import HEALTH, SERVING, STATUS, Call, Environment, Method, Sleep, Steps, Wait
-from quorate._rules.failures import NO_TURN, Failure, of_method, of_write, other_cluster_at
+from quorate._rules.failures import NO_TURN, Failure, other_cluster_at
 from quorate._rules.following import Follower
 from quorate._rules.ids import PendingWrite, RequestIds
 from quorate._rules.leaders import Leaders, Shortcut
@@ -175,7 +175,7 @@ class Sender:
 
         outcome = yield from self.repeat(attempt, deadline, lane, size, keys, is_write=True)
         if isinstance(outcome, Failure):
-            raise write.error(of_write(request, outcome))
+            raise write.error(outcome)
         return outcome
 
     def repeat(
@@ -472,7 +472,5 @@ class Sender:
 
         began = self.environment.now()
         outcome = yield Call(address, method, sent, timeout, is_apart)
-        if isinstance(outcome, Failure):
-            outcome = of_method(address, method, outcome)
         self.note(address, outcome, began)
         return outcome
