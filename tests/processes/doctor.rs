@@ -282,7 +282,7 @@ async fn a_viewer_sees_only_the_keys_that_it_may_read() {
     let writes = puts(node, &format!("--keys 1 --prefix secret/{app}"));
     wait_first(node, &root, "hot_key", "The key secret/").await;
     let is_held = async || run(node, &format!("shard explain s1{root}")).await.contains("one hot key");
-    until("placement names the key", is_held).await;
+    until("placement finds the hot key", is_held).await;
     let views = ["shard explain s1", "shard explain s1 -o json", "doctor --duration 1s"];
     for output in
         join_all(views.map(|words| support::command(node, &format!("{words}{viewer}")).output())).await

@@ -3942,6 +3942,10 @@ pub struct Finding {
     /// in_order: nothing to do. planned: a change is planned. held: a change is needed but not possible now.
     #[prost(string, tag = "3")]
     pub state: ::prost::alloc::string::String,
+    /// Why the shard is not split, if only its clients can change that: hot_key, sequential_keys, distant_keys or whole_keyspace.
+    /// Empty otherwise.
+    #[prost(string, tag = "4")]
+    pub obstacle: ::prost::alloc::string::String,
 }
 /// The response to ExplainRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]

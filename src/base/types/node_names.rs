@@ -97,9 +97,7 @@ mod tests {
             assert_eq!(names.in_text(text), expected);
         }
 
-        for text in
-            ["split at n8 (keyspace n8 must", "one hot key: n8 has", "label host=n8", "n8:7400: refused"]
-        {
+        for text in ["split at n8 (keyspace n8 must", "label host=n8", "n8:7400: refused"] {
             assert_eq!(names.in_text(text), text);
         }
     }

@@ -132,11 +132,11 @@ pub struct OperatorOverview {
     pub bytes: u64,
     /// When it is cancelled if it is not completed.
     pub expires: Timestamp,
-    /// The node that loses a replica or the leadership. Nodes of earlier versions do not send it.
+    /// The node that loses a replica or the leadership.
     pub from_node: Option<NodeId>,
-    /// The node that gets a replica or the leadership. Nodes of earlier versions do not send it.
+    /// The node that gets a replica or the leadership.
     pub to_node: Option<NodeId>,
-    /// The right neighbour that is merged into the shard. Nodes of earlier versions do not send it.
+    /// The right neighbour that is merged into the shard.
     pub right_shard: Option<ShardId>,
 }
 
@@ -176,27 +176,42 @@ pub struct Finding {
     /// `in_order`: nothing to do. `planned`: an operator is planned. `held`: an operator is needed, but
     /// cannot start yet.
     pub state: String,
-    /// The reason, as a sentence.
+    /// The reason, as a sentence. It has no sampled key, since a caller may lack the right to read that.
     pub text: String,
+    pub obstacle: Option<SplitObstacle>,
 }
 
-/// Words in the text of a [`Finding`]: a shard is not split because of one key, which follows.
-pub const HOT_KEY: &str = "one hot key";
-/// Words in the text of a [`Finding`]: a shard is not split because of its keyspace.
-pub const STAYS_WHOLE: &str = "stays in one shard";
-/// Words in the text of a [`Finding`]: a shard is not split, because one half would soon get all requests.
-pub const SEQUENTIAL_KEYS: &str = "the keys are sequential";
-/// Words in the text of a [`Finding`]: a shard is not split, because its writes have keys that are far apart.
-pub const DISTANT_KEYS: &str = "too many of its writes would cross a new border";
-
 impl Finding {
-    /// Removes a sampled key from the text. The leader of placement may run an earlier release, so the key is no field.
-    pub fn hide_key(&mut self) {
-        let Some((before, key_and_share)) = self.text.split_once(&format!("{HOT_KEY}: ")) else {
-            return;
-        };
-        let share = key_and_share.rsplit_once(" has ").map_or("most of the load", |(_, share)| share);
-        self.text = format!("{before}{HOT_KEY} has {share}");
+    /// The text without the state that it begins with.
+    pub fn reason(&self) -> &str {
+        self.text.strip_prefix("held: ").unwrap_or(&self.text)
+    }
+}
+
+/// Why a shard is not split, if only its clients can change that.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SplitObstacle {
+    /// One key has most of the load.
+    HotKey,
+    /// One half would soon get all requests.
+    SequentialKeys,
+    /// Its writes have keys that are far apart.
+    DistantKeys,
+    /// Its keyspace stays in one shard.
+    WholeKeyspace,
+}
+
+impl SplitObstacle {
+    pub const ALL: [Self; 4] = [Self::HotKey, Self::SequentialKeys, Self::DistantKeys, Self::WholeKeyspace];
+
+    /// The word in gRPC.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            SplitObstacle::HotKey => "hot_key",
+            SplitObstacle::SequentialKeys => "sequential_keys",
+            SplitObstacle::DistantKeys => "distant_keys",
+            SplitObstacle::WholeKeyspace => "whole_keyspace",
+        }
     }
 }
 

@@ -17,7 +17,7 @@ use quorate_base::types::KeyRange;
 use quorate_base::types::access::Level;
 use quorate_base::types::caller::Credentials;
 use quorate_base::types::keyspace::in_etcd_keyspace;
-use quorate_base::types::overview::{Arrangement, Finding};
+use quorate_base::types::overview::Arrangement;
 use quorate_base::types::request::WriteKind;
 use quorate_base::types::rights::{KeyAccess, Rights};
 use quorate_base::types::shard::ShardDescriptor;
@@ -97,7 +97,7 @@ pub fn check_level(subject: &Subject, level: Level) -> Result<()> {
 }
 
 /// The part of an answer that a caller may see: below the level `admin` only its own record, below the level `view` only its
-/// own ranges, and no sampled key that it may not read.
+/// own ranges.
 pub fn visible(subject: &Subject, answer: Result<Response>) -> Result<Response> {
     let answer = match answer {
         Ok(Response::Admin(AdminResponse::ListAccess(mut overview)))
@@ -105,12 +105,6 @@ pub fn visible(subject: &Subject, answer: Result<Response>) -> Result<Response> 
         {
             overview.table = overview.table.only(subject.user.as_ref());
             Ok(Response::Admin(AdminResponse::ListAccess(overview)))
-        }
-        Ok(Response::Admin(AdminResponse::Explain(mut explained)))
-            if !subject.rights.has_range(KeyAccess::Read, &explained.shard.shard.range) =>
-        {
-            explained.findings.iter_mut().for_each(Finding::hide_key);
-            Ok(Response::Admin(AdminResponse::Explain(explained)))
         }
         answer => answer,
     };

@@ -14,6 +14,7 @@ use quorate::types::node::{Duty, JoiningNode, Role};
 use quorate::types::operator::{Action, Goal, Operator, SplitPoint, Step};
 use quorate::types::overview::{
     Arrangement, Event, Explained, Finding, NodeOverview, OperatorOverview, Overview, Setting, ShardOverview,
+    SplitObstacle,
 };
 use quorate::types::password::{PasswordHash, StoredPassword};
 use quorate::types::placement::PlacementCommand;
@@ -253,8 +254,9 @@ pub fn explained() -> Explained {
         rule: rule(),
         findings: vec![Finding {
             aim: "repair".to_owned(),
-            state: "in_order".to_owned(),
-            text: "in order".to_owned(),
+            state: "held".to_owned(),
+            text: "held: the keys are sequential".to_owned(),
+            obstacle: Some(SplitObstacle::SequentialKeys),
         }],
     }
 }

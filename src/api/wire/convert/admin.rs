@@ -10,6 +10,7 @@ use quorate_base::types::limits::KeyspaceUsage;
 use quorate_base::types::node::{Duty, Role};
 use quorate_base::types::overview::{
     Arrangement, Event, Explained, Finding, NodeOverview, OperatorOverview, Overview, Setting, ShardOverview,
+    SplitObstacle,
 };
 use quorate_base::types::report::{Load, NodeReport, ShardReport};
 use quorate_base::types::rule::{LABEL_CHARS_MAX, LABELS_MAX, Label, Labels, Rule};
@@ -96,10 +97,12 @@ pub fn explained_out(explained: Explained) -> v1::ExplainResponse {
     v1::ExplainResponse {
         shard: Some(encode_shard_overview(explained.shard)),
         rule: Some(encode_rule(explained.rule)),
-        findings: findings
-            .map(|found| v1::Finding { aim: found.aim, text: found.text, state: found.state })
-            .collect(),
+        findings: findings.map(encode_finding).collect(),
     }
+}
+
+fn encode_finding(Finding { aim, state, text, obstacle }: Finding) -> v1::Finding {
+    v1::Finding { aim, text, state, obstacle: obstacle.map_or("", SplitObstacle::as_str).to_owned() }
 }
 
 pub fn explained_of(response: v1::ExplainResponse) -> Result<Explained> {
@@ -107,10 +110,19 @@ pub fn explained_of(response: v1::ExplainResponse) -> Result<Explained> {
     Ok(Explained {
         shard: decode_shard_overview(required("shard", response.shard)?)?,
         rule: decode_rule(required("rule", response.rule)?)?,
-        findings: findings
-            .map(|found| Finding { aim: found.aim, state: found.state, text: found.text })
-            .collect(),
+        findings: findings.map(decode_finding).collect(),
     })
+}
+
+fn decode_finding(v1::Finding { aim, text, state, obstacle }: v1::Finding) -> Finding {
+    // A leader of 0.10.0 puts the key after these words.
+    if let Some((before, _key)) = text.split_once("one hot key: ") {
+        let text = format!("{before}one hot key has most of the load");
+        return Finding { aim, state, text, obstacle: Some(SplitObstacle::HotKey) };
+    }
+
+    let obstacle = SplitObstacle::ALL.into_iter().find(|known| known.as_str() == obstacle);
+    Finding { aim, state, text, obstacle }
 }
 
 pub fn arrangement_of(request: v1::ArrangeRequest) -> Result<ForCluster<Arrangement>> {
@@ -554,4 +566,17 @@ fn encode_event(event: Event) -> v1::Event {
 
 fn decode_event(event: v1::Event) -> Event {
     Event { at: Timestamp(event.at), text: event.text }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_hot_key_in_a_finding_of_the_last_release_is_removed() {
+        let text = "held: one hot key: secret has 5 has 90 % of the load".to_owned();
+        let found = decode_finding(v1::Finding { text, ..v1::Finding::default() });
+        assert_eq!(found.text, "held: one hot key has most of the load");
+        assert_eq!(found.obstacle, Some(SplitObstacle::HotKey));
+    }
 }

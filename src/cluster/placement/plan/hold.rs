@@ -5,12 +5,12 @@ use std::fmt;
 use std::time::Duration;
 
 use quorate_base::types::operator::{Action, Goal};
-use quorate_base::types::overview::{DISTANT_KEYS, HOT_KEY, SEQUENTIAL_KEYS, STAYS_WHOLE};
+use quorate_base::types::overview::SplitObstacle;
 use quorate_base::types::policy::Policy;
 use quorate_base::types::read_replicas::ReadReplicas;
 use quorate_base::types::rule::{Label, Labels, Rule};
 use quorate_base::types::shard::Replica;
-use quorate_base::types::{Key, NodeId, ShardId};
+use quorate_base::types::{NodeId, ShardId};
 
 use crate::placement::node::{Bottleneck, NodeView, Unfit};
 use crate::placement::view::View;
@@ -259,7 +259,6 @@ pub enum Hold {
     SequentialKeys,
     /// One key causes so much of the load that a split would not help.
     HotKey {
-        key: Key,
         /// Its share of the load in percent.
         percent: u64,
     },
@@ -406,12 +405,15 @@ impl fmt::Display for Hold {
             Hold::BusyNode(busy) => write!(f, "{busy}, and a copy would slow it down"),
             Hold::UnknownLoad => write!(f, "the load of a new shard or node is being measured"),
             Hold::Sampling => write!(f, "its keys are being sampled"),
-            Hold::SequentialKeys => write!(f, "{SEQUENTIAL_KEYS}; use a hash keyspace"),
-            Hold::HotKey { key, percent } => {
-                write!(f, "{HOT_KEY}: {} has {percent} % of the load", key.escape_ascii())
+            Hold::SequentialKeys => write!(f, "the keys are sequential; use a hash keyspace"),
+            Hold::HotKey { percent } => {
+                write!(f, "one hot key has {percent} % of the load")
             }
             Hold::DistantKeys => {
-                write!(f, "{DISTANT_KEYS}; give keys that are written together a common prefix")
+                write!(
+                    f,
+                    "too many of its writes would cross a new border; give keys that are written together a common prefix"
+                )
             }
             Hold::CrossingWrites { first, last, needed } => write!(
                 f,
@@ -419,7 +421,7 @@ impl fmt::Display for Hold {
                 needed.as_secs()
             ),
             Hold::OneKey => write!(f, "it has only one key"),
-            Hold::WholeKeyspace(name) => write!(f, "keyspace {name} {STAYS_WHOLE}"),
+            Hold::WholeKeyspace(name) => write!(f, "keyspace {name} stays in one shard"),
             Hold::TooBig { with, bytes, max } => write!(
                 f,
                 "merged with {with} it would have {}, the limit is {}",
@@ -465,6 +467,18 @@ pub enum Finding {
     Held(Hold),
     /// It depends on the finding for a neighbour.
     Neighbour(ShardId, Box<Finding>),
+}
+
+impl Finding {
+    pub fn obstacle(&self) -> Option<SplitObstacle> {
+        match self {
+            Finding::Held(Hold::HotKey { .. }) => Some(SplitObstacle::HotKey),
+            Finding::Held(Hold::SequentialKeys) => Some(SplitObstacle::SequentialKeys),
+            Finding::Held(Hold::DistantKeys) => Some(SplitObstacle::DistantKeys),
+            Finding::Held(Hold::WholeKeyspace(_)) => Some(SplitObstacle::WholeKeyspace),
+            Finding::InOrder | Finding::Planned(..) | Finding::Held(_) | Finding::Neighbour(..) => None,
+        }
+    }
 }
 
 impl fmt::Display for Finding {

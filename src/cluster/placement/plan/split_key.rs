@@ -85,7 +85,7 @@ fn halving_key(shard: &ShardView, sample: &[Key], policy: &Policy) -> Result<Spl
     let lighter_half = |left: usize| left.min(sample.len() - left);
 
     let mut best: Option<(Key, usize)> = None;
-    let mut hottest: Option<(&Key, usize)> = None;
+    let mut hottest = 0;
     let mut left = 0;
     for occurrences in sample.chunk_by(|one, other| one == other) {
         let key = occurrences[0];
@@ -95,9 +95,7 @@ fn halving_key(shard: &ShardView, sample: &[Key], policy: &Policy) -> Result<Spl
         {
             best = Some((key.clone(), left));
         }
-        if hottest.is_none_or(|(_, count)| occurrences.len() > count) {
-            hottest = Some((key, occurrences.len()));
-        }
+        hottest = occurrences.len().max(hottest);
         left += occurrences.len();
     }
 
@@ -107,8 +105,7 @@ fn halving_key(shard: &ShardView, sample: &[Key], policy: &Policy) -> Result<Spl
         return Ok(SplitKey { key, left_percent: percent(left) });
     }
 
-    let (key, count) = hottest.expect("the sample has keys");
-    Err(Hold::HotKey { key: key.clone(), percent: percent(count) })
+    Err(Hold::HotKey { percent: percent(hottest) })
 }
 
 #[cfg(test)]
@@ -144,11 +141,11 @@ mod tests {
 
     #[test]
     fn a_hot_key_prevents_a_split_by_load() {
-        let hot = |key: &'static str, percent| Err(Hold::HotKey { key: key.into(), percent });
-        assert_eq!(halved("", "kkkkkkkkkz"), hot("k", 90));
-        assert_eq!(halved("", "akkkkkkkkz"), hot("k", 80));
-        assert_eq!(halved("k", "kkkkkkkkkk"), hot("k", 100));
-        assert_eq!(halved("", "kkkk"), hot("k", 100));
+        let hot = |percent| Err(Hold::HotKey { percent });
+        assert_eq!(halved("", "kkkkkkkkkz"), hot(90));
+        assert_eq!(halved("", "akkkkkkkkz"), hot(80));
+        assert_eq!(halved("k", "kkkkkkkkkk"), hot(100));
+        assert_eq!(halved("", "kkkk"), hot(100));
         let few = Hold::TooFewSamples { known: 3, needed: 4 };
         assert_eq!(halved("", "abc"), Err(few));
     }

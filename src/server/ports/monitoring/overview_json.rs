@@ -65,7 +65,7 @@ pub fn explanation_json(explained: &Explained) -> Json {
             .map(|found| json!({
                 "aim": found.aim,
                 "state": found.state,
-                "text": found.text.strip_prefix("held: ").unwrap_or(&found.text),
+                "text": found.reason(),
             }))
             .collect::<Vec<Json>>(),
     })
@@ -317,6 +317,7 @@ mod tests {
                 aim: "repair".to_owned(),
                 state: "held".to_owned(),
                 text: "held: no node".to_owned(),
+                obstacle: None,
             }],
         };
         let shown = explanation_json(&explained);

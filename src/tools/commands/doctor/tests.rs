@@ -9,7 +9,7 @@ use quorate_base::types::inspection::{
     DiskParts, Inspection, MemoryBudget, SampledKey, SlowedCaller, WrittenShards,
 };
 use quorate_base::types::node::{Duty, Member};
-use quorate_base::types::overview::{Explained, Finding, NodeOverview, ShardOverview};
+use quorate_base::types::overview::{Explained, Finding, NodeOverview, ShardOverview, SplitObstacle};
 use quorate_base::types::report::{Load, NodeReport, ShardReport};
 use quorate_base::types::rule::Rule;
 use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor, Size};
@@ -468,7 +468,7 @@ fn each_further_cause_has_its_summary() {
 
 #[test]
 fn more_nodes_are_advised_only_if_they_can_help() {
-    let advice = |busy: u64, held: &str, replicas: usize| {
+    let advice = |busy: u64, obstacle: Option<SplitObstacle>, replicas: usize| {
         let output = output(|round, _| {
             round.measured(busy).processor_percent = Some(97);
             round.measured(3).processor_percent = Some(5);
@@ -477,7 +477,8 @@ fn more_nodes_are_advised_only_if_they_can_help() {
             let finding = Finding {
                 aim: "split by load".to_owned(),
                 state: "held".to_owned(),
-                text: format!("held: {held}"),
+                text: "held: its keys are being sampled".to_owned(),
+                obstacle,
             };
             round.placed().explained =
                 vec![Explained { shard: shard.clone(), rule: Rule::default(), findings: vec![finding] }];
@@ -486,22 +487,19 @@ fn more_nodes_are_advised_only_if_they_can_help() {
     };
 
     for (output, expected) in [
-        (advice(1, "", 3), "Add processors or nodes"),
-        (advice(2, "", 3), "No shard with requests is led by beta"),
+        (advice(1, None, 3), "Add processors or nodes"),
+        (advice(2, None, 3), "No shard with requests is led by beta"),
         (
-            advice(1, "the keys are sequential", 3),
+            advice(1, Some(SplitObstacle::SequentialKeys), 3),
             "More nodes cannot help shard s1, because the keys are sequential. Spread",
         ),
         (
-            advice(1, "one hot key: secret has 90 %", 3),
+            advice(1, Some(SplitObstacle::HotKey), 3),
             "More nodes cannot help shard s1, because one key gets most",
         ),
-        (advice(1, "its keys are being sampled", 2), "to the idle nodes n3: its keys are being sampled"),
+        (advice(1, None, 2), "to the idle nodes n3: its keys are being sampled"),
     ] {
-        assert!(
-            output.contains(expected) && output.contains("Free nodes: n3.") && !output.contains("secret"),
-            "{output}"
-        );
+        assert!(output.contains(expected) && output.contains("Free nodes: n3."), "{output}");
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_base::types::inspection::{Inspection, SlowedCaller};
-use quorate_base::types::overview::{DISTANT_KEYS, Explained, HOT_KEY, SEQUENTIAL_KEYS, STAYS_WHOLE};
+use quorate_base::types::overview::{Explained, SplitObstacle};
 use quorate_base::types::{NodeId, ShardId};
 
 use crate::commands::admin::busiest::{Busiest, listed};
@@ -19,6 +19,8 @@ const HOT_PERCENT_MIN: u64 = 50;
 const FAILED_PERCENT_MIN: u64 = 25;
 /// Fewer failed conditions or held-back requests per second are normal.
 const RATE_MIN: f64 = 5.0;
+const HASH_KEYSPACE: &str = "Spread them with a hash keyspace: `quorate keyspace create NAME --hash`.";
+const OWN_KEYSPACE: &str = "Give the busiest clients or resources a keyspace of their own.";
 const SPREAD_KEY: &str =
     "A split cannot divide one key. Spread it over several keys, or cache it in its readers.";
 const UNKNOWN_CALLER: &str = "a caller of another node";
@@ -44,8 +46,10 @@ fn hot_key(seen: &Observations, shard: ShardId) -> Option<Finding> {
     let key =
         seen.busiest_in(shard).keys().into_iter().next().filter(|key| key.percent >= HOT_PERCENT_MIN)?;
     let mut explained = seen.placement().into_iter().flat_map(|placement| &placement.explained);
-    let is_held = explained
-        .any(|it| it.shard.shard.id == shard && it.findings.iter().any(|found| found.text.contains(HOT_KEY)));
+    let is_held = explained.any(|it| {
+        it.shard.shard.id == shard
+            && it.findings.iter().any(|found| found.obstacle == Some(SplitObstacle::HotKey))
+    });
     let measure = if load >= limit {
         format!("a shard is busy from {limit} on")
     } else {
@@ -70,24 +74,16 @@ pub(super) struct Obstacle {
 impl Obstacle {
     /// An obstacle that only the clients can remove.
     pub(super) fn of(explained: &Explained) -> Option<Obstacle> {
-        let because_of = |words: &str| explained.findings.iter().find(|found| found.text.contains(words));
-        if because_of(HOT_KEY).is_some() {
-            // Nodes of earlier releases name the key in their text, also to a caller that may not read it.
-            return Some(Obstacle {
-                reason: "one key gets most of its load".to_owned(),
-                next_step: SPREAD_KEY,
-            });
-        }
-        if because_of(SEQUENTIAL_KEYS).is_some() {
-            let next_step = "Spread them with a hash keyspace: `quorate keyspace create NAME --hash`.";
-            return Some(Obstacle { reason: SEQUENTIAL_KEYS.to_owned(), next_step });
-        }
-        if because_of(DISTANT_KEYS).is_some() {
-            return Some(Obstacle { reason: DISTANT_KEYS.to_owned(), next_step: COMMON_PREFIX });
-        }
-
-        let reason = text::shown(because_of(STAYS_WHOLE)?.text.trim_start_matches("held: ").as_bytes());
-        Some(Obstacle { reason, next_step: "Give the busiest clients or resources a keyspace of their own." })
+        let (obstacle, found) = explained.findings.iter().find_map(|found| Some((found.obstacle?, found)))?;
+        let of = |reason: &str, next_step| Obstacle { reason: text::shown(reason.as_bytes()), next_step };
+        Some(match obstacle {
+            SplitObstacle::HotKey => of("one key gets most of its load", SPREAD_KEY),
+            SplitObstacle::SequentialKeys => of("the keys are sequential", HASH_KEYSPACE),
+            SplitObstacle::DistantKeys => {
+                of("too many of its writes would cross a new border", COMMON_PREFIX)
+            }
+            SplitObstacle::WholeKeyspace => of(found.reason(), OWN_KEYSPACE),
+        })
     }
 }
 

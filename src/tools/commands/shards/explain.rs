@@ -269,6 +269,7 @@ mod tests {
             aim: goal.to_owned(),
             state: state.to_owned(),
             text: text.to_owned(),
+            obstacle: None,
         };
         let findings = [found("repair", "in_order", "in order"), found("vacate", "held", "held: no node")];
         assert_eq!(findings_held(&findings), ["empty node: held: no node"]);

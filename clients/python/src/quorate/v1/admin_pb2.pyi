@@ -302,14 +302,16 @@ class ExplainRequest(_message.Message):
     def __init__(self, cluster_id: _Optional[bytes] = ..., shard: _Optional[int] = ...) -> None: ...
 
 class Finding(_message.Message):
-    __slots__ = ("aim", "text", "state")
+    __slots__ = ("aim", "text", "state", "obstacle")
     AIM_FIELD_NUMBER: _ClassVar[int]
     TEXT_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
+    OBSTACLE_FIELD_NUMBER: _ClassVar[int]
     aim: str
     text: str
     state: str
-    def __init__(self, aim: _Optional[str] = ..., text: _Optional[str] = ..., state: _Optional[str] = ...) -> None: ...
+    obstacle: str
+    def __init__(self, aim: _Optional[str] = ..., text: _Optional[str] = ..., state: _Optional[str] = ..., obstacle: _Optional[str] = ...) -> None: ...
 
 class ExplainResponse(_message.Message):
     __slots__ = ("shard", "rule", "findings")

@@ -154,7 +154,7 @@ class KvServicer(object):
     def KeyHistory(self, request, context):
         """Returns the versions of one key that its shard still has, the newest first: those of the last 10 minutes, and the value
         that the key had before them. Includes every write that was acknowledged before the call. Needs the right to read the key.
-        INVALID_ARGUMENT for keys of etcd clients. A node before 0.6.0 answers UNIMPLEMENTED.
+        INVALID_ARGUMENT for keys of etcd clients.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
