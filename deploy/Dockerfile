@@ -21,7 +21,9 @@ COPY .cargo .cargo
 COPY --from=outline /outline .
 # Linked statically, so that the final image needs no libraries.
 ENV RUSTFLAGS="-C target-feature=+crt-static"
-RUN cargo build --locked --profile image --bin quorate --target "$(rustc --print host-tuple)"
+# The profile `trial` builds sooner, and its program is slower.
+ARG QUORATE_PROFILE=image
+RUN cargo build --locked --profile "$QUORATE_PROFILE" --bin quorate --target "$(rustc --print host-tuple)"
 
 COPY LICENSE-APACHE LICENSE-MIT ./
 COPY deploy/notices deploy/notices
@@ -33,8 +35,8 @@ COPY src src
 ARG QUORATE_COMMIT
 # Cargo would take the empty packages for current, since they are newer than the sources.
 RUN find src -name '*.rs' -exec touch {} + \
-    && cargo build --locked --profile image --bin quorate --target "$(rustc --print host-tuple)" \
-    && cp target/*/image/quorate /quorate
+    && cargo build --locked --profile "$QUORATE_PROFILE" --bin quorate --target "$(rustc --print host-tuple)" \
+    && cp target/*/"$QUORATE_PROFILE"/quorate /quorate
 
 FROM scratch
 COPY --from=build /quorate /quorate

@@ -10,3 +10,5 @@ else
     exit 1
 fi
 export QUORATE_DOCKERFILE=deploy/Dockerfile.scratch
+# The defaults of deploy/compose.yaml, for deploy/build.
+export QUORATE_PROFILE=${QUORATE_PROFILE:-trial} QUORATE_TAG=${QUORATE_TAG:-trial}

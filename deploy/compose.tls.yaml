@@ -11,7 +11,7 @@
 
 services:
   certs: &certs
-    image: quorate:${QUORATE_TAG:-latest}
+    image: quorate:${QUORATE_TAG:-trial}
     pull_policy: never
     command: [cert, node, --dir, /certs, n1, n2, n3]
     network_mode: none

@@ -1,6 +1,7 @@
 # Three nodes on one machine, for trying Quorate and testing failures. Start them with deploy/up, or, without
 # a Rust toolchain, with `docker compose -f deploy/compose.yaml up -d --build`, which builds from source
-# inside Docker.
+# inside Docker. The program is not fully optimized, so that it builds sooner; for measurements, set
+# QUORATE_PROFILE=image and QUORATE_TAG=latest.
 #
 # Connections are not encrypted: the nodes use a private network, and clients can connect from this machine
 # only. compose.tls.yaml adds TLS. COMPOSE_PROFILES=backup adds the service `backup`.
@@ -26,7 +27,7 @@ x-environment: &environment
     host.docker.internal, host.containers.internal, ${QUORATE_ALLOWED_HOSTS:-}
 
 x-container: &container
-  image: quorate:${QUORATE_TAG:-latest}
+  image: quorate:${QUORATE_TAG:-trial}
   # The service n1 builds the image. If several services built it at once, all but one could fail.
   pull_policy: never
   networks: [quorate]
@@ -52,6 +53,8 @@ services:
     build:
       context: ..
       dockerfile: ${QUORATE_DOCKERFILE:-deploy/Dockerfile}
+      args:
+        QUORATE_PROFILE: ${QUORATE_PROFILE:-trial}
     hostname: n1
     environment:
       <<: *environment
@@ -105,7 +108,7 @@ services:
   # Makes backups, proves them, and keeps them for 7 days. QUORATE_BACKUP_OPTIONS replaces `--keep 7d`. To encrypt them,
   # create a key, and keep a copy of it elsewhere:
   #
-  #   deploy/build
+  #   docker compose -f deploy/compose.yaml build
   #   docker compose -f deploy/compose.yaml run --name new-key backup backup new-key /keys/backup.keys
   #   docker cp new-key:/keys/backup.keys . && docker rm new-key
   #   COMPOSE_PROFILES=backup QUORATE_BACKUP_OPTIONS="--keep 7d --key-file /keys/backup.keys" deploy/up

@@ -247,13 +247,14 @@ fn completions(shell: clap_complete::Shell, context: &Context) -> Result<(), Fai
     context.environment.print(script)
 }
 
-/// The version, with the commit if `deploy/build` or `deploy/release` has named it.
+/// The version, with the commit if `deploy/build` or `deploy/release` has named it, and a remark on a slow build.
 fn version() -> String {
     let version = env!("CARGO_PKG_VERSION");
-    match option_env!("QUORATE_COMMIT") {
-        None | Some("") => version.to_owned(),
-        Some(commit) => format!("{version} ({commit})"),
-    }
+    let commit = option_env!("QUORATE_COMMIT").filter(|commit| !commit.is_empty());
+    let slow = cfg!(debug_assertions).then_some("not fully optimized");
+
+    let remarks: Vec<&str> = commit.into_iter().chain(slow).collect();
+    if remarks.is_empty() { version.to_owned() } else { format!("{version} ({})", remarks.join(", ")) }
 }
 
 #[cfg(test)]

@@ -191,7 +191,7 @@ fn with_only_docker_the_documented_commands_use_a_cluster_and_run_chaos() {
     assert!(printed.contains("hello"), "{printed}");
     containers.down();
 
-    let chaos = blocks[1].trim().replace("quorate chaos", "quorate:test chaos");
+    let chaos = blocks[1].trim().replace("quorate:trial chaos", "quorate:test chaos");
     run(format!(
         "cd {}; {chaos} --duration 20s --seed 11 --faults kill,pause --rate 100",
         directory.path().display()

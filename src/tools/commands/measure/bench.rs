@@ -91,6 +91,12 @@ pub struct BenchArgs {
 pub async fn run(args: BenchArgs, context: &Context) -> Result<(), Failure> {
     let connections = connections(&args, context)?;
     announce_keys(&args, context);
+    if cfg!(debug_assertions) {
+        context.note(
+            "warning: this program is not fully optimized; measure with a release build, also of the nodes",
+        );
+    }
+
     let fills = args.kind != Kind::Put && !args.no_fill;
     if fills {
         until_interrupted(fill(&args, &connections, context)).await?;
