@@ -122,7 +122,7 @@ pub mod transport_client {
         }
         /// Carries requests that the sender forwards, in one stream for each connection. Responses come in any order.
         /// A message contains all frames that were waiting. Larger and other requests are forwarded as calls of their
-        /// own, and so are all requests to an earlier version, which does not have this call.
+        /// own.
         pub async fn forward(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::ForwardRequest>,
@@ -823,7 +823,7 @@ pub mod transport_server {
             + 'static;
         /// Carries requests that the sender forwards, in one stream for each connection. Responses come in any order.
         /// A message contains all frames that were waiting. Larger and other requests are forwarded as calls of their
-        /// own, and so are all requests to an earlier version, which does not have this call.
+        /// own.
         async fn forward(
             &self,
             request: tonic::Request<tonic::Streaming<super::ForwardRequest>>,

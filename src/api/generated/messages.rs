@@ -18,7 +18,7 @@ pub mod freshness {
         #[prost(fixed64, tag = "2")]
         After(u64),
         /// Returns the state at this timestamp, in all shards. INVALID_ARGUMENT if it is older than the history (10 minutes by
-        /// default), or more than 10 seconds in the future. A node of an earlier version ignores it: compare as_of.
+        /// default), or more than 10 seconds in the future.
         #[prost(fixed64, tag = "3")]
         At(u64),
     }
@@ -59,7 +59,7 @@ pub struct Versioned {
     /// The timestamp of the write that stored the value.
     #[prost(fixed64, tag = "2")]
     pub version: u64,
-    /// The time to live with which the value was stored, in seconds. 0: none, or a node of an earlier version has answered.
+    /// The time to live with which the value was stored, in seconds. 0: none.
     #[prost(uint32, tag = "3")]
     pub ttl_s: u32,
     /// The rest of that time when the node answered, in milliseconds. An estimate from clocks: the key exists longer if its
@@ -144,7 +144,7 @@ pub struct BatchGetRequest {
     pub freshness: ::core::option::Option<Freshness>,
     /// For a transaction that keeps losing against writes without a read. Before the read, the node lets such writes of the keys
     /// end, and then delays further ones for 250 ms, or until a write with a condition on the version or value has its result.
-    /// No result depends on it. Ignored for keys that the caller may not write, and by nodes up to 0.8.0. Default: false.
+    /// No result depends on it. Ignored for keys that the caller may not write. Default: false.
     #[prost(bool, tag = "6")]
     pub delay_writes: bool,
     /// A random number that names the delay. No write ends a delay with a name; a request with the same keys and number, and without
@@ -303,12 +303,11 @@ pub mod condition {
         /// The range has no key except those that other conditions of the write name. With the versions of all keys that a scan
         /// has returned, this says that the scan would still return the same. If it fails, the actual version is that of another
         /// key in the range. Needs the right to read the whole range. Not for hash keyspaces or keys of etcd clients.
-        /// UNAVAILABLE until all nodes have a version that supports it; an earlier node refuses the empty key.
         #[prost(message, tag = "5")]
         NoOtherKeys(super::KeyRange),
         /// The number that the key has is at least this. An absent key counts as 0, and so does an expired counter that the write
         /// begins again. A value that is not a number fails. To keep the sum of an addition at or above a bound, send the bound minus
-        /// the amount. UNAVAILABLE until all nodes have a version that supports it; an earlier node refuses the field must as not set.
+        /// the amount.
         #[prost(sint64, tag = "6")]
         AtLeast(i64),
         /// The same for a number that is at most this. Neither bound names its key for no_other_keys.
@@ -642,8 +641,7 @@ pub struct FollowRequest {
     /// not exist. Default: none; the keys are stored keys.
     #[prost(string, tag = "7")]
     pub keyspace: ::prost::alloc::string::String,
-    /// The answer ends with the write that exceeds so many bytes of keys and values. Default and upper limit: 1 MiB. Nodes up to
-    /// 0.8.0 ignore it.
+    /// The answer ends with the write that exceeds so many bytes of keys and values. Default and upper limit: 1 MiB.
     #[prost(uint32, tag = "8")]
     pub bytes_max: u32,
 }
@@ -1208,7 +1206,7 @@ pub mod kv_client {
         }
         /// Returns the versions of one key that its shard still has, the newest first: those of the last 10 minutes, and the value
         /// that the key had before them. Includes every write that was acknowledged before the call. Needs the right to read the key.
-        /// INVALID_ARGUMENT for keys of etcd clients. A node before 0.6.0 answers UNIMPLEMENTED.
+        /// INVALID_ARGUMENT for keys of etcd clients.
         pub async fn key_history(
             &mut self,
             request: impl tonic::IntoRequest<super::KeyHistoryRequest>,
@@ -1351,7 +1349,7 @@ pub mod kv_server {
         ) -> std::result::Result<tonic::Response<super::FollowResponse>, tonic::Status>;
         /// Returns the versions of one key that its shard still has, the newest first: those of the last 10 minutes, and the value
         /// that the key had before them. Includes every write that was acknowledged before the call. Needs the right to read the key.
-        /// INVALID_ARGUMENT for keys of etcd clients. A node before 0.6.0 answers UNIMPLEMENTED.
+        /// INVALID_ARGUMENT for keys of etcd clients.
         async fn key_history(
             &self,
             request: tonic::Request<super::KeyHistoryRequest>,
@@ -2199,7 +2197,7 @@ pub struct RaiseTimestampRequest {
     #[prost(bytes = "bytes", tag = "3")]
     pub cluster_id: ::prost::bytes::Bytes,
     /// Do not wait for undecided writes to several shards. last_timestamp can then be below their versions, even if
-    /// they were acknowledged. Reads still wait for such writes to their own keys. Default: wait, as 0.6.0 always does.
+    /// they were acknowledged. Reads still wait for such writes to their own keys. Default: wait.
     #[prost(bool, tag = "4")]
     pub skip_undecided: bool,
 }
@@ -3706,7 +3704,7 @@ pub struct NodeReport {
     /// versions).
     #[prost(uint64, tag = "8")]
     pub clock_ms: u64,
-    /// What the node's program supports. 1: users and roles. 0: an earlier version.
+    /// What the node's program supports.
     #[prost(uint32, tag = "9")]
     pub feature_level: u32,
     /// ListAccessResponse.number of the table that the node uses.
@@ -3854,13 +3852,13 @@ pub struct OperatorOverview {
     /// Size of the data to copy, in bytes.
     #[prost(uint64, tag = "9")]
     pub bytes: u64,
-    /// The id of the node that loses a replica or the leadership. 0: none, or not sent by an earlier version.
+    /// The id of the node that loses a replica or the leadership. 0: none.
     #[prost(uint64, tag = "10")]
     pub from_node: u64,
-    /// The id of the node that gets a replica or the leadership. 0: none, or not sent by an earlier version.
+    /// The id of the node that gets a replica or the leadership. 0: none.
     #[prost(uint64, tag = "11")]
     pub to_node: u64,
-    /// The id of the right shard of a merge. 0: none, or not sent by an earlier version.
+    /// The id of the right shard of a merge. 0: none.
     #[prost(uint64, tag = "12")]
     pub right_shard: u64,
 }
@@ -4414,13 +4412,13 @@ pub struct InspectResponse {
     /// count once.
     #[prost(uint32, tag = "22")]
     pub times_deposed: u32,
-    /// Its budgets. Empty for nodes up to 0.8.0.
+    /// Its budgets.
     #[prost(message, repeated, tag = "23")]
     pub budgets: ::prost::alloc::vec::Vec<MemoryBudget>,
     /// The connections that it has closed since its start, because they took no answer while a budget was full.
     #[prost(uint64, tag = "24")]
     pub closed_readers: u64,
-    /// The copies of shards that its leaders are sending. Empty for nodes up to 0.8.0.
+    /// The copies of shards that its leaders are sending.
     #[prost(message, repeated, tag = "25")]
     pub copies: ::prost::alloc::vec::Vec<CopyProgress>,
     /// The writes that its 16 busiest leaders have accepted in the last seconds. Empty for nodes up to 0.9.0.
@@ -6155,7 +6153,7 @@ pub struct StaleEpochError {
     #[prost(message, repeated, tag = "2")]
     pub current: ::prost::alloc::vec::Vec<ShardDescriptor>,
 }
-/// The keys of the write are in different shards, and one belongs to etcd clients or a node has an earlier version.
+/// The keys of the write are in different shards, and one belongs to etcd clients.
 /// Nothing was changed. Send one write for each shard, with new
 /// request ids. The old id is always rejected, even after the shards are merged.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7038,7 +7036,7 @@ pub struct ReportRequest {
     /// The shards with a keyspace of etcd clients that the sender leads and has measured.
     #[prost(message, repeated, tag = "5")]
     pub counted_bytes: ::prost::alloc::vec::Vec<CountedBytes>,
-    /// Missing before 0.7.0.
+    /// What the node and its shards use.
     #[prost(message, optional, tag = "6")]
     pub usage: ::core::option::Option<NodeUsage>,
     /// Whether the sender has the option --accept-certified.
@@ -7246,7 +7244,7 @@ pub struct ReportResponse {
     /// The ids of the nodes that may have read replicas only.
     #[prost(uint64, repeated, tag = "17")]
     pub read_only_nodes: ::prost::alloc::vec::Vec<u64>,
-    /// Whether the reporting node is being drained or decommissioned. Release 0.6.0 does not set it.
+    /// Whether the reporting node is being drained or decommissioned.
     #[prost(bool, optional, tag = "18")]
     pub is_drained: ::core::option::Option<bool>,
     /// The setting standby.closure. Set while the cluster is closed for the promotion of a standby.

@@ -1,7 +1,7 @@
 //! The longest answer to a read for which a node has memory, so that the reader can stop before it allocates more.
 //!
-//! Within a task it is a task-local value. Between nodes it is a header, or a field of a frame. Nodes up to 0.8.0 neither send
-//! nor read it. `server/memory/room.rs` sets it, and repeats a read that exceeds it.
+//! Within a task it is a task-local value. Between nodes it is a header, or a field of a frame.
+//! `server/memory/room.rs` sets it, and repeats a read that exceeds it.
 
 use std::time::Duration;
 

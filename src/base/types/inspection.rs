@@ -69,9 +69,8 @@ pub struct Inspection {
     pub failed_conditions: KeySample,
     /// The callers that it has held back in the last minute.
     pub slowed_callers: Vec<SlowedCaller>,
-    /// Empty for nodes up to 0.8.0.
     pub budgets: Vec<MemoryBudget>,
-    /// The copies of shards that its leaders are sending. Empty for nodes up to 0.8.0.
+    /// The copies of shards that its leaders are sending.
     pub copies: Vec<CopyProgress>,
     /// The writes that its busiest leaders have accepted in the last seconds. Empty for nodes up to 0.9.0.
     pub writes: Vec<WrittenShards>,

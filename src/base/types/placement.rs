@@ -126,7 +126,7 @@ pub struct ReportReply {
     pub closure: Option<String>,
     /// The nodes that may have read replicas only.
     pub read_only_nodes: Vec<NodeId>,
-    /// Whether the reporting node is being drained or decommissioned; `None` from release 0.6.0.
+    /// Whether the reporting node is being drained or decommissioned.
     pub is_drained: Option<bool>,
 }
 

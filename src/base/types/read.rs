@@ -154,7 +154,7 @@ pub struct WatchShard {
     pub wait: Duration,
     /// How old the timestamp in an answer without versions may be.
     pub age_max: Duration,
-    /// The answer ends with the write that exceeds so many bytes of keys and values. Nodes up to 0.8.0 ignore it.
+    /// The answer ends with the write that exceeds so many bytes of keys and values.
     pub bytes_max: u32,
 }
 

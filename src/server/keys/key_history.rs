@@ -1,4 +1,4 @@
-//! Answers a request for the versions of one key. It uses only requests that nodes of 0.5.0 answer too.
+//! Answers a request for the versions of one key.
 
 use std::time::Duration;
 

@@ -69,7 +69,7 @@ fn routed_to_silent(host: &Host, answering: &BTreeSet<NodeId>) -> Vec<ShardDescr
     shards
 }
 
-/// Empty if the node does not answer. A node up to 0.8.0 refuses the question.
+/// Empty if the node does not answer.
 async fn led_by(host: &Host, node: NodeId, shards: &[&ShardDescriptor]) -> Vec<GroupId> {
     let request = InternalRequest::led_shards(shards.iter().map(|shard| shard.range.start.clone()).collect());
     let call = Call { request, deadline: ANSWER_MAX, forwarded: false, cluster: None };

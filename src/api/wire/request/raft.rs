@@ -170,13 +170,13 @@ pub struct Fitness {
     pub silent_nodes: Vec<NodeId>,
     /// Whether it would soon transfer the leadership again, for example because it is being drained.
     pub avoids_leadership: bool,
-    /// The number of running nodes that it cannot call, or that cannot call it. 0 from nodes up to 0.7.0.
+    /// The number of running nodes that it cannot call, or that cannot call it.
     pub broken_links: u32,
     /// How many of the `broken_links` have been broken for some seconds.
     pub lasting_broken_links: u32,
     /// Whether it has too little disk space for puts.
     pub refuses_puts: bool,
-    /// The nodes that have reported a late sync to it. Empty from nodes up to 0.8.0.
+    /// The nodes that have reported a late sync to it.
     pub late_nodes: Vec<NodeId>,
 }
 

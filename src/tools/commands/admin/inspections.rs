@@ -45,7 +45,7 @@ impl<'a> Inspector<'a> {
         Inspector { admin, cluster, relay: answering_addresses(cluster, context).into_iter().next(), each }
     }
 
-    /// The results of these nodes. A node of an earlier release refuses the question.
+    /// The results of these nodes.
     pub(crate) async fn inspect(
         &self,
         nodes: impl Iterator<Item = NodeId>,

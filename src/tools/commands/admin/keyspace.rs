@@ -155,8 +155,7 @@ async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
     context.environment.print(format!("{table}\n"))
 }
 
-/// The sizes by name. The list is useful without them: they need the level `view`, and nodes of earlier versions do not
-/// send them.
+/// The sizes by name. The list is useful without them: they need the level `view`.
 async fn usage(context: &Context) -> Result<BTreeMap<String, KeyspaceUsage>, Failure> {
     let usage = context.admin()?.keyspace_usage(Some(USAGE_WAIT_MAX)).await.unwrap_or_else(|error| {
         context.environment.notify(format!("sizes and limits are not shown: {error}"));

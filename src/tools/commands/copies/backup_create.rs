@@ -478,7 +478,7 @@ async fn check_not_recovered(
     }
 }
 
-/// Tells the console the time of the backup. The backup is complete without that, and earlier releases refuse it.
+/// Tells the console the time of the backup. The backup is complete without that.
 async fn record_in_cluster(admin: &Admin, at: Timestamp) {
     let (name, value) = (LAST_BACKUP_SETTING.to_owned(), Some(at.wall_ms().to_string()));
     let _ = admin.arrange(Arrangement::SetSetting { name, value }, Some(STATUS_WAIT)).await;

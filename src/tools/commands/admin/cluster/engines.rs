@@ -13,7 +13,7 @@ use quorate_client::admin::ClusterStatus;
 
 use crate::commands::admin::cluster::RelayedNodes;
 
-/// The storage engines of the nodes that answer. A node of an earlier release refuses the question.
+/// The storage engines of the nodes that answer.
 pub(crate) async fn engines_of(
     admin: &Admin,
     members: &[&Member],
