@@ -1,7 +1,7 @@
 openapi: 3.0.3
 info:
   title: Quorate
-  version: "0.10.0"
+  version: "0.11.0"
   description: >-
     Keys over HTTP, on the port of `--listen-api`. Keys and values are bytes: percent-encoded in a URL, and in JSON either text
     or, in a field that ends with `_base64`, base64. Unknown parameters and fields are refused. A read takes at most one of

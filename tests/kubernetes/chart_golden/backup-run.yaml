@@ -161,7 +161,7 @@ spec:
       containers:
         - name: run
           args: ["backup","run","/backups","--key-file=/keys/backup.keys","--every=6h","--changes-every=5m","--keep=14d","--prove=daily","--prove-dir=/proofs","--listen-metrics=0.0.0.0:7402","--rate=32MiB"]
-          image: "quorate:0.10.0"
+          image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -264,7 +264,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: quorate
-          image: "quorate:0.10.0"
+          image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -379,7 +379,7 @@ spec:
           containers:
             - name: restore
               args: ["restore","/backups","--key-file=/keys/backup.keys"]
-              image: "quorate:0.10.0"
+              image: "quorate:0.11.0"
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               securityContext:
@@ -531,7 +531,7 @@ spec:
   initContainers:
     - name: status
       args: ["status","--wait=60"]
-      image: "quorate:0.10.0"
+      image: "quorate:0.11.0"
       imagePullPolicy: IfNotPresent
       terminationMessagePolicy: FallbackToLogsOnError
       securityContext:
@@ -547,7 +547,7 @@ spec:
         - {name: tls, mountPath: /tls, readOnly: true}
     - name: put
       args: ["put","quorate/helm-test","written"]
-      image: "quorate:0.10.0"
+      image: "quorate:0.11.0"
       imagePullPolicy: IfNotPresent
       terminationMessagePolicy: FallbackToLogsOnError
       securityContext:
@@ -563,7 +563,7 @@ spec:
         - {name: tls, mountPath: /tls, readOnly: true}
     - name: get
       args: ["get","quorate/helm-test"]
-      image: "quorate:0.10.0"
+      image: "quorate:0.11.0"
       imagePullPolicy: IfNotPresent
       terminationMessagePolicy: FallbackToLogsOnError
       securityContext:
@@ -580,7 +580,7 @@ spec:
   containers:
     - name: delete
       args: ["delete","quorate/helm-test"]
-      image: "quorate:0.10.0"
+      image: "quorate:0.11.0"
       imagePullPolicy: IfNotPresent
       terminationMessagePolicy: FallbackToLogsOnError
       securityContext:
@@ -634,7 +634,7 @@ spec:
       initContainers:
         - name: wait
           args: ["status","--wait=600"]
-          image: "quorate:0.10.0"
+          image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -650,7 +650,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: refuse-others
           args: ["user","delete","certified"]
-          image: "quorate:0.10.0"
+          image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -666,7 +666,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: role-backup
           args: ["role","set","backup","--level=operate","--all-keys","--read"]
-          image: "quorate:0.10.0"
+          image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -682,7 +682,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: user-backup
           args: ["user","set","backup","--create","--role=backup","--certificate=backup"]
-          image: "quorate:0.10.0"
+          image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -698,7 +698,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: role-prometheus
           args: ["role","set","prometheus","--level=none"]
-          image: "quorate:0.10.0"
+          image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -715,7 +715,7 @@ spec:
       containers:
         - name: user-prometheus
           args: ["user","set","prometheus","--create","--role=prometheus","--certificate=prometheus"]
-          image: "quorate:0.10.0"
+          image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:

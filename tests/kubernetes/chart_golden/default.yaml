@@ -149,7 +149,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: quorate
-          image: "quorate:0.10.0"
+          image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -241,7 +241,7 @@ spec:
   initContainers:
     - name: status
       args: ["status","--wait=60"]
-      image: "quorate:0.10.0"
+      image: "quorate:0.11.0"
       imagePullPolicy: IfNotPresent
       terminationMessagePolicy: FallbackToLogsOnError
       securityContext:
@@ -257,7 +257,7 @@ spec:
         - {name: tls, mountPath: /tls, readOnly: true}
     - name: put
       args: ["put","quorate/helm-test","written"]
-      image: "quorate:0.10.0"
+      image: "quorate:0.11.0"
       imagePullPolicy: IfNotPresent
       terminationMessagePolicy: FallbackToLogsOnError
       securityContext:
@@ -273,7 +273,7 @@ spec:
         - {name: tls, mountPath: /tls, readOnly: true}
     - name: get
       args: ["get","quorate/helm-test"]
-      image: "quorate:0.10.0"
+      image: "quorate:0.11.0"
       imagePullPolicy: IfNotPresent
       terminationMessagePolicy: FallbackToLogsOnError
       securityContext:
@@ -290,7 +290,7 @@ spec:
   containers:
     - name: delete
       args: ["delete","quorate/helm-test"]
-      image: "quorate:0.10.0"
+      image: "quorate:0.11.0"
       imagePullPolicy: IfNotPresent
       terminationMessagePolicy: FallbackToLogsOnError
       securityContext:

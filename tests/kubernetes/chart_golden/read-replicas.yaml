@@ -225,7 +225,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: quorate
-          image: "quorate:0.10.0"
+          image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -354,7 +354,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: quorate
-          image: "quorate:0.10.0"
+          image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -596,7 +596,7 @@ spec:
   initContainers:
     - name: status
       args: ["status","--wait=60"]
-      image: "quorate:0.10.0"
+      image: "quorate:0.11.0"
       imagePullPolicy: IfNotPresent
       terminationMessagePolicy: FallbackToLogsOnError
       securityContext:
@@ -612,7 +612,7 @@ spec:
         - {name: tls, mountPath: /tls, readOnly: true}
     - name: put
       args: ["put","quorate/helm-test","written"]
-      image: "quorate:0.10.0"
+      image: "quorate:0.11.0"
       imagePullPolicy: IfNotPresent
       terminationMessagePolicy: FallbackToLogsOnError
       securityContext:
@@ -628,7 +628,7 @@ spec:
         - {name: tls, mountPath: /tls, readOnly: true}
     - name: get
       args: ["get","quorate/helm-test"]
-      image: "quorate:0.10.0"
+      image: "quorate:0.11.0"
       imagePullPolicy: IfNotPresent
       terminationMessagePolicy: FallbackToLogsOnError
       securityContext:
@@ -645,7 +645,7 @@ spec:
   containers:
     - name: delete
       args: ["delete","quorate/helm-test"]
-      image: "quorate:0.10.0"
+      image: "quorate:0.11.0"
       imagePullPolicy: IfNotPresent
       terminationMessagePolicy: FallbackToLogsOnError
       securityContext:
@@ -704,7 +704,7 @@ spec:
       initContainers:
         - name: wait
           args: ["status","--wait=600"]
-          image: "quorate:0.10.0"
+          image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -721,7 +721,7 @@ spec:
       containers:
         - name: rule
           args: ["rule","set","","--if-absent","--forbid=use=reads","--read-replicas=all:use=reads"]
-          image: "quorate:0.10.0"
+          image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -780,7 +780,7 @@ spec:
       containers:
         - name: decommission
           args: ["node","decommission","--if-exists","--timeout=60s","db-reads-2","db-reads-3"]
-          image: "quorate:0.10.0"
+          image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -839,7 +839,7 @@ spec:
       initContainers:
         - name: wait
           args: ["status","--wait=600"]
-          image: "quorate:0.10.0"
+          image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -855,7 +855,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: refuse-others
           args: ["user","delete","certified"]
-          image: "quorate:0.10.0"
+          image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -871,7 +871,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: role-prometheus
           args: ["role","set","prometheus","--level=none"]
-          image: "quorate:0.10.0"
+          image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -888,7 +888,7 @@ spec:
       containers:
         - name: user-prometheus
           args: ["user","set","prometheus","--create","--role=prometheus","--certificate=prometheus"]
-          image: "quorate:0.10.0"
+          image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:

@@ -89,7 +89,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: quorate
-          image: "quorate:0.10.0"
+          image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -187,7 +187,7 @@ spec:
           initContainers:
             - name: create
               args: ["backup","create","/backups"]
-              image: "quorate:0.10.0"
+              image: "quorate:0.11.0"
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               securityContext:
@@ -203,7 +203,7 @@ spec:
           containers:
             - name: prune
               args: ["backup","prune","/backups","--keep=14"]
-              image: "quorate:0.10.0"
+              image: "quorate:0.11.0"
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               securityContext:
@@ -258,7 +258,7 @@ spec:
           containers:
             - name: restore
               args: ["restore","/backups"]
-              image: "quorate:0.10.0"
+              image: "quorate:0.11.0"
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               securityContext:
@@ -326,7 +326,7 @@ spec:
   initContainers:
     - name: status
       args: ["status","--wait=60"]
-      image: "quorate:0.10.0"
+      image: "quorate:0.11.0"
       imagePullPolicy: IfNotPresent
       terminationMessagePolicy: FallbackToLogsOnError
       securityContext:
@@ -339,7 +339,7 @@ spec:
         - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.cluster.local:7400"}
     - name: put
       args: ["put","quorate/helm-test","written"]
-      image: "quorate:0.10.0"
+      image: "quorate:0.11.0"
       imagePullPolicy: IfNotPresent
       terminationMessagePolicy: FallbackToLogsOnError
       securityContext:
@@ -352,7 +352,7 @@ spec:
         - {name: QUORATE_ENDPOINTS, value: "db.shop.svc.cluster.local:7400"}
     - name: get
       args: ["get","quorate/helm-test"]
-      image: "quorate:0.10.0"
+      image: "quorate:0.11.0"
       imagePullPolicy: IfNotPresent
       terminationMessagePolicy: FallbackToLogsOnError
       securityContext:
@@ -366,7 +366,7 @@ spec:
   containers:
     - name: delete
       args: ["delete","quorate/helm-test"]
-      image: "quorate:0.10.0"
+      image: "quorate:0.11.0"
       imagePullPolicy: IfNotPresent
       terminationMessagePolicy: FallbackToLogsOnError
       securityContext:

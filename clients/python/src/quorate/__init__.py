@@ -19,7 +19,7 @@ from quorate.errors import (
 )
 from quorate.types import Cursor, Delete, Entry, Event, History, Page, Put, Reset, Resolved, Written
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 
 __all__ = [
     "Client",
