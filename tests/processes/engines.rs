@@ -99,9 +99,11 @@ async fn defrag_returns_the_old_versions_in_the_buffer_of_an_idle_follower() {
     let rig = crate::history::start(3).await;
     let nodes = &rig.endpoints();
     let file = tempfile::NamedTempFile::new().unwrap();
-    let record = |number: u32| format!("{{\"key\":\"k{}\",\"value\":\"{number:01000}\"}}\n", number % 200);
-    fs::write(file.path(), (0..4_000).map(record).collect::<Vec<_>>().concat()).unwrap();
-    support::run(nodes, &format!("import {}", file.path().display())).await;
+    let record = |number: u32| format!("{{\"key\":\"k{number}\",\"value\":\"{number:01000}\"}}\n");
+    fs::write(file.path(), (0..200).map(record).collect::<String>()).unwrap();
+    for _ in 0..20 {
+        support::run(nodes, &format!("import {}", file.path().display())).await;
+    }
     support::run(nodes, "node drain n3").await;
 
     let keeps_versions = async || support::run(nodes, "node defrag n3").await.contains("are kept");
