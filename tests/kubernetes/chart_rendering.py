@@ -171,7 +171,7 @@ def check_keys_and_authorities(helm: Path) -> None:
 
 
 def check_lookups() -> None:
-    """A forbidden lookup fails the installation, and an account may have rights only for the chart's objects."""
+    """A forbidden lookup fails the installation, and an account may have rights only for its objects."""
     templates = "\n".join(path.read_text() for path in (CHART / "templates").iterdir())
     read = set(re.findall(r'lookup "[^"]+" "(\w+)"', templates))
     created = set(re.findall(r"(?m)^kind: (\w+)", templates))
