@@ -5,6 +5,7 @@ import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 
 from quorate import ops
 
@@ -33,10 +34,12 @@ def test_examples_are_short():
 
 
 @contextmanager
-def example(cluster, name, output):
+def example(cluster, name, outputs):
+    """Each process gets its own file in `outputs`. In a shared file, unbuffered lines would be mixed."""
     command = [sys.executable, ROOT / "examples" / name]
+    outputs.mkdir(exist_ok=True)
     with (
-        output.open("a") as file,
+        NamedTemporaryFile(dir=outputs, delete=False) as file,
         subprocess.Popen(command, env=cluster.environment, stdin=subprocess.PIPE, stdout=file) as process,
     ):
         try:
@@ -95,13 +98,14 @@ def submit(db, shops, numbers):
         shop.stdin.flush()
 
 
-def lines(path):
-    return path.read_text().splitlines()
+def lines(outputs):
+    return [line for path in outputs.iterdir() for line in path.read_text().splitlines()]
 
 
-def checkouts(path):
-    return [line for line in lines(path) if line.startswith("checkout")]
+def checkouts(outputs):
+    return [line for line in lines(outputs) if line.startswith("checkout")]
 
 
 def wait_for_work(charged, ran, count):
-    wait_until(lambda: min(len(checkouts(charged)), len(lines(ran))) >= count, f"{count} orders and jobs end")
+    wait_until(lambda: len(checkouts(charged)) >= count, f"{count} orders end")
+    wait_until(lambda: len(lines(ran)) >= count, f"{count} jobs run")
