@@ -43,6 +43,7 @@ struct Window {
 pub struct Place {
     windows: Windows,
     node: NodeId,
+    has_waited: bool,
 }
 
 impl Default for Window {
@@ -68,7 +69,7 @@ impl Windows {
             let window = windows.entry(node).or_default();
             if window.has_room() && window.waiting.is_empty() {
                 window.used += 1;
-                return Some(Place { windows: self.clone(), node });
+                return Some(Place { windows: self.clone(), node, has_waited: false });
             }
             window.wait(request)
         };
@@ -91,7 +92,7 @@ impl Windows {
 
         // Outside of the lock: if the write has just stopped waiting, its place is dropped here.
         for write in admitted {
-            let _ = write.send(Place { windows: self.clone(), node });
+            let _ = write.send(Place { windows: self.clone(), node, has_waited: true });
         }
     }
 }
@@ -133,6 +134,13 @@ impl Window {
             }
         }
         admitted
+    }
+}
+
+impl Place {
+    /// Whether the window was full when the write arrived.
+    pub fn has_waited(&self) -> bool {
+        self.has_waited
     }
 }
 

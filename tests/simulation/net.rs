@@ -108,6 +108,8 @@ struct State {
     free_at: BTreeMap<NodeId, Instant>,
     /// The questions about undecided writes that have arrived.
     attempt_questions: u64,
+    /// The steps that have arrived to store intents.
+    prepares: u64,
     /// The writes that have arrived from other nodes.
     forwarded_writes: u64,
 }
@@ -150,6 +152,11 @@ impl Net {
     /// How many questions about undecided writes the nodes have asked each other.
     pub fn attempt_questions(&self) -> u64 {
         self.state().attempt_questions
+    }
+
+    /// How often the nodes have asked each other to store intents.
+    pub fn prepares(&self) -> u64 {
+        self.state().prepares
     }
 
     /// How many writes the nodes have forwarded to each other.
@@ -347,6 +354,11 @@ impl Connection {
         self.net.watch.request(self.from, self.to, &call.request);
         if matches!(call.request, Request::Internal(InternalRequest::AttemptState(_))) {
             self.net.state().attempt_questions += 1;
+        }
+        if let Request::Internal(InternalRequest::ApplyStep(request)) = &call.request
+            && request.step.part().is_some()
+        {
+            self.net.state().prepares += 1;
         }
         if call.forwarded && write.is_some() {
             self.net.state().forwarded_writes += 1;

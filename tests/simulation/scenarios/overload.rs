@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate::client::Kv;
 use quorate::client::kv::WriteOptions;
+use quorate::client::{Admin, Kv};
 use quorate::env::rng::Randomness;
 use quorate::types::request::{Mutation, Operation, ReadKind, Write, WriteKind};
 use quorate::types::{KeyRange, NodeId, RequestId};
@@ -16,6 +16,7 @@ use tokio::time::sleep;
 
 use crate::contention::{leader_of, slow_down, three_shards};
 use crate::levels::{simulated, simulated_with};
+use crate::simulation::cluster::Cluster;
 use crate::simulation::net::CLIENTS;
 use crate::time_limits::{FAILOVER_MAX, PATIENCE, clients, let_lead};
 
@@ -24,18 +25,16 @@ const CLIENT_COUNT: usize = 400;
 const BYTES_PER_SECOND: u64 = 10_000;
 const MEASURED_S: u64 = 6;
 
-async fn write_for_ever(kv: Kv, client: usize, done: Arc<AtomicU64>) {
-    for round in 0..u64::MAX {
-        let put =
-            |prefix| Operation::Put { key: format!("{prefix}/{client}/{round}").into(), value: "1".into() };
-        kv.write(Vec::new(), ["a", "z"].map(put).into(), WriteOptions::default()).await.unwrap();
-        done.fetch_add(1, Ordering::Relaxed);
-    }
+/// More writers than the cluster can serve. Each write has a key in a shard of n1, and one in a shard of n2.
+struct Crowd {
+    admin: Admin,
+    writers: JoinSet<()>,
+    done: Arc<AtomicU64>,
 }
 
-#[test]
-fn a_crowd_of_crossing_writes_waits_and_causes_no_further_work() {
-    simulated(async |cluster| {
+impl Crowd {
+    /// Returns when the writers wait for their turns.
+    async fn start(cluster: &Cluster) -> Crowd {
         let (kv, admin) = clients(cluster, &three_shards(cluster).await);
         let_lead(cluster, &admin, "a", NodeId(1)).await;
         let_lead(cluster, &admin, "z", NodeId(2)).await;
@@ -49,8 +48,29 @@ fn a_crowd_of_crossing_writes_waits_and_causes_no_further_work() {
             sleep(Duration::from_millis(5)).await;
         }
         sleep(Duration::from_secs(4)).await;
+        Crowd { admin, writers, done }
+    }
 
-        let done_before = done.load(Ordering::Relaxed);
+    fn done(&self) -> u64 {
+        self.done.load(Ordering::Relaxed)
+    }
+}
+
+async fn write_for_ever(kv: Kv, client: usize, done: Arc<AtomicU64>) {
+    for round in 0..u64::MAX {
+        let put =
+            |prefix| Operation::Put { key: format!("{prefix}/{client}/{round}").into(), value: "1".into() };
+        kv.write(Vec::new(), ["a", "z"].map(put).into(), WriteOptions::default()).await.unwrap();
+        done.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn a_crowd_of_crossing_writes_waits_and_causes_no_further_work() {
+    simulated(async |cluster| {
+        let mut crowd = Crowd::start(cluster).await;
+
+        let done_before = crowd.done();
         let questions_before = cluster.net.attempt_questions();
         let mut intents_max = 0;
         for _ in 0..10 * MEASURED_S {
@@ -59,13 +79,34 @@ fn a_crowd_of_crossing_writes_waits_and_causes_no_further_work() {
             intents_max = intents_max.max(row.undecided.intents(&KeyRange::ALL).count());
         }
 
-        let writes = (done.load(Ordering::Relaxed) - done_before) / MEASURED_S;
+        let writes = (crowd.done() - done_before) / MEASURED_S;
         let questions = (cluster.net.attempt_questions() - questions_before) / MEASURED_S;
         let figures = format!("{writes} writes/s, {questions} questions/s, at most {intents_max} intents");
         println!("{figures}");
         assert!(intents_max < CLIENT_COUNT / 2, "all waiting writes have begun: {figures}");
         assert!(questions <= 10, "questions about intents grow with the load: {figures}");
-        assert!(writers.try_join_next().is_none() && writes >= 80, "writes fail or are slow: {figures}");
+        assert!(
+            crowd.writers.try_join_next().is_none() && writes >= 80,
+            "writes fail or are slow: {figures}"
+        );
+    });
+}
+
+#[test]
+fn a_split_does_not_make_the_waiting_writes_store_their_intents_twice() {
+    simulated(async |cluster| {
+        let mut crowd = Crowd::start(cluster).await;
+
+        let done_before = crowd.done();
+        let prepares_before = cluster.net.prepares();
+        let shard = leader_of(cluster, "a").1.reader().descriptor().id;
+        crowd.admin.split_shard(shard, "b".into(), None).await.unwrap();
+        sleep(Duration::from_secs(MEASURED_S)).await;
+
+        let needless = (cluster.net.prepares() - prepares_before).saturating_sub(crowd.done() - done_before);
+        println!("{needless} needless prepares");
+        assert!(needless < CLIENT_COUNT as u64 / 2, "waiting writes kept their plans: {needless} prepares");
+        assert!(crowd.writers.try_join_next().is_none(), "a write has failed");
     });
 }
 

@@ -42,13 +42,24 @@ pub(super) async fn send_intents(host: &Host, request: StepRequest, until: Insta
     let repeatable = Repeatable::Write(RequestId::default());
     let attempt = || async {
         match apply_step(host, &request, context).await {
-            // The coordinator repeats this one, after it has released what other writes need.
-            Err(error) if is_undecided(&error) => Ok(Err(error)),
+            // The coordinator repeats these, after it has released what other writes need.
+            Err(error) if is_undecided(&error) || is_divided(&request.step, &error) => Ok(Err(error)),
             answer => answer.map(Ok),
         }
     };
     let sent = repeat(repeatable, repeating, silence(host, &key), attempt);
     timeout_at(until, sent).await.map_err(|_| silent())??
+}
+
+/// Whether a refusal shows that a split has put the keys of a step into different shards.
+fn is_divided(step: &Step, error: &Error) -> bool {
+    let (Some(part), Error::StaleEpoch { current, .. }) = (step.part(), error) else {
+        return false;
+    };
+    current.iter().any(|shard| {
+        let is_inside = |key: &Key| shard.range.contains(key);
+        part.keys().any(is_inside) && !part.keys().all(is_inside)
+    })
 }
 
 /// Returns when the shard with this key has no leader that a majority confirms. That needs no disk and no queue.
@@ -153,5 +164,37 @@ fn key_of(step: &Step) -> Key {
         Step::Protect(protect) => protect.range.start.clone(),
         Step::Finish(finish) => finish.range.start.clone(),
         Step::Forget(forget) => forget.first_key.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_base::types::request::Mutation;
+    use quorate_base::types::shard::{Epoch, ShardDescriptor};
+    use quorate_base::types::transaction::{Attempt, Part, Prepare};
+    use quorate_base::types::{KeyRange, ShardId};
+
+    use super::*;
+
+    #[test]
+    fn only_a_border_between_its_keys_ends_the_repetition_of_a_step() {
+        let operations = ["b", "d"].map(|key| Mutation::put(key.into(), "1".into(), None)).into();
+        let step = Step::PrepareKeepingHistory(Prepare {
+            attempt: Attempt { shard: ShardId(1), term: 1, number: 1 },
+            first_key: "z".into(),
+            request: RequestId::default(),
+            part: Part { operations, ..Part::default() },
+        });
+
+        for (end, expected) in [("a", false), ("c", true), ("e", false)] {
+            let shard = ShardDescriptor {
+                id: ShardId(2),
+                range: KeyRange { start: Key::new(), end: Some(end.into()) },
+                epoch: Epoch { conf: 1, bounds: 2 },
+                replicas: Vec::new(),
+            };
+            let refusal = Error::StaleEpoch { group: shard.id.group(), current: vec![shard] };
+            assert_eq!(is_divided(&step, &refusal), expected, "the shard ends at {end}");
+        }
     }
 }

@@ -117,6 +117,13 @@ struct AttemptPlan {
     is_patient: bool,
 }
 
+/// An attempt that may send its steps now.
+struct Turn {
+    running: RunningAttempt,
+    plan: AttemptPlan,
+    place: Option<Place>,
+}
+
 impl From<(Error, Key)> for AttemptOutcome {
     /// For an error before the commit, with a key of its shard.
     fn from((error, key): (Error, Key)) -> AttemptOutcome {
@@ -195,12 +202,8 @@ impl Coordinator<'_> {
         has_waited: bool,
         reserved: &mut Option<Reserved>,
     ) -> AttemptOutcome {
-        let (running, plan) = match self.begin(&replica) {
-            Ok(started) => started,
-            Err(error) => return AttemptOutcome::Refused(error),
-        };
-        let place = match self.wait_for_turn(&plan).await {
-            Ok(place) => place,
+        let Turn { running, plan, place } = match self.begin_in_turn(&replica).await {
+            Ok(turn) => turn,
             Err(error) => return AttemptOutcome::Refused(error),
         };
         let first_key = self.write.first_key().clone();
@@ -271,6 +274,19 @@ impl Coordinator<'_> {
     /// The time for removing intents in shards that have just answered. The caller waits meanwhile.
     fn time_to_clean_up(&self) -> Duration {
         (self.until.saturating_duration_since(Instant::now()) / 4 * 3).clamp(CLEAN_UP_MAX, FINISH_MAX)
+    }
+
+    /// Looks up the shards, and waits for the turn of an attempt.
+    async fn begin_in_turn(&self, replica: &Replica) -> Result<Turn> {
+        let is_patient = Instant::now() + PATIENT_FROM <= self.until;
+        let (mut running, mut plan) = self.begin(replica, is_patient)?;
+        let place = self.wait_for_turn(&plan).await?;
+
+        // After a split or a change of the leader, each waiting write would store its intents only to remove them again.
+        if place.as_ref().is_some_and(Place::has_waited) && !is_injected("waiting-write-keeps-plan") {
+            (running, plan) = self.begin(replica, is_patient)?;
+        }
+        Ok(Turn { running, plan, place })
     }
 
     /// Takes a place in the window of another shard's leader. Large parts need none: they wait at their leaders, where small
@@ -404,7 +420,7 @@ impl Coordinator<'_> {
     }
 
     /// Looks up the shards of all keys.
-    fn begin(&self, replica: &Replica) -> Result<(RunningAttempt, AttemptPlan)> {
+    fn begin(&self, replica: &Replica, is_patient: bool) -> Result<(RunningAttempt, AttemptPlan)> {
         precheck::check_majorities(self.host, self.write)?;
 
         let first_key = self.write.first_key();
@@ -422,7 +438,6 @@ impl Coordinator<'_> {
         let ranges = ranges::parts_of(&self.host.cluster, self.write)?;
         let running = self.host.transactions.begin(shard.id, term);
         let attempt = running.attempt;
-        let is_patient = Instant::now() + PATIENT_FROM <= self.until;
         Ok((running, AttemptPlan { attempt, first: shard, divided, ranges, is_patient }))
     }
 
