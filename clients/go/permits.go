@@ -24,7 +24,7 @@ const (
 	// With more large attempts in progress, further ones leave the stream and the connection of small requests.
 	sharingAttemptsMax = 2
 
-	// A large write may take this many times as long as the last one. A node refuses it after two thirds of that.
+	// A write may take this many times as long as the last one of its size. A node lets it wait for at least half of that.
 	patienceFactor = 3
 )
 
@@ -36,7 +36,7 @@ type permits struct {
 	used       int
 	attempts   int
 	lastNumber uint64
-	lastTook   time.Duration // of a successful attempt; zero once no attempt is in progress or waits
+	lastTook   time.Duration // of a successful write; zero once no attempt is in progress or waits
 	waiting    list.List     // of *permit, by number
 }
 
@@ -44,6 +44,8 @@ type permits struct {
 type permit struct {
 	permits *permits
 	weight  int
+	isWrite bool
+	queued  time.Duration // in the attempts that a node has refused for overload
 
 	// The mutex of the permits guards these while the request waits.
 	number  uint64 // retries keep it
@@ -119,19 +121,30 @@ func (p *permit) release() {
 	}
 }
 
-// recordSuccess takes the time of an attempt that still has its permit.
-func (p *permits) recordSuccess(took time.Duration) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.lastTook = took
+// record takes the outcome of an attempt that still has its permit. A node serves the retry of a refused write
+// before newer writes, so the time of the last attempt alone would hide the queue.
+func (p *permit) record(took time.Duration, f *failure) {
+	if p == nil || !p.isWrite {
+		return
+	}
+	if f == nil {
+		p.permits.mu.Lock()
+		defer p.permits.mu.Unlock()
+		p.permits.lastTook = p.queued + took
+	} else if f.reason == "OVERLOADED" {
+		p.queued += took
+	}
 }
 
-// patience is the least time for an attempt. Behind others that are slow but succeed, a shorter one would only be
+// patience is the least time for an attempt. Behind writes that are slow but succeed, a shorter one would only be
 // sent again.
-func (p *permits) patience() time.Duration {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return patienceFactor * p.lastTook
+func (p *permit) patience() time.Duration {
+	if p == nil || !p.isWrite {
+		return 0
+	}
+	p.permits.mu.Lock()
+	defer p.permits.mu.Unlock()
+	return patienceFactor * p.permits.lastTook
 }
 
 // maybeGrant needs the mutex.

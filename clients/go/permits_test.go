@@ -13,11 +13,11 @@ import (
 	"time"
 )
 
-// slowNode holds each large write for a time, and then gives the next answer of its script.
+// slowNode holds each write of more than 1,000 bytes for a time, and then gives the next answer of its script.
 type slowNode struct {
 	*script
 	delay time.Duration
-	uses  []use // of the large writes
+	uses  []use // of those writes
 }
 
 func slowDown(db *Client, s *script, delay time.Duration) *slowNode {
@@ -102,23 +102,35 @@ func TestLargeWriteIsNotRepeatedAtAnOverloadedNodeInItsLastSecond(t *testing.T) 
 	})
 }
 
-func TestLargeWriteBehindSlowOnesHasALongAttempt(t *testing.T) {
-	scripted(t, slices.Repeat([]any{done}, 200), func(t *testing.T, db *Client, s *script) {
-		node := slowDown(db, s, 1500*time.Millisecond)
-		var writers sync.WaitGroup
-		for range 100 {
-			writers.Go(func() { must(db.Write(t.Context(), puts(1, 60_000))) })
-		}
-		synctest.Wait()
-		node.mu.Lock()
-		node.delay = 4 * time.Second
-		node.mu.Unlock()
-		writers.Wait()
-		equal(t, len(node.uses), 100)
+func TestWriteBehindSlowOnesHasALongAttempt(t *testing.T) {
+	// 69 of the large ones are in progress at once, and 1,024 of the small ones.
+	for size, count := range map[int]int{60_000: 100, 2_000: 1_100} {
+		scripted(t, slices.Repeat([]any{done}, 2*count), func(t *testing.T, db *Client, s *script) {
+			node := slowDown(db, s, 1500*time.Millisecond)
+			var writers sync.WaitGroup
+			for range count {
+				writers.Go(func() { must(db.Write(t.Context(), puts(1, size))) })
+			}
+			synctest.Wait()
+			node.mu.Lock()
+			node.delay = 4 * time.Second
+			node.mu.Unlock()
+			writers.Wait()
+			equal(t, len(node.uses), count)
 
-		// Without others, the first attempt has 2 s again.
-		node.delay = 3 * time.Second
-		must(db.Write(t.Context(), puts(1, 60_000)))
-		equal(t, len(node.uses) > 101, true)
-	})
+			// Without others, the first attempt has 2 s again.
+			node.delay = 3 * time.Second
+			must(db.Write(t.Context(), puts(1, size)))
+			equal(t, len(node.uses) > count+1, true)
+		})
+	}
+}
+
+func TestPatienceCountsRefusalsForOverloadButNoSilence(t *testing.T) {
+	write := (&permits{capacity: 4}).newPermit(1)
+	write.isWrite = true
+	write.record(2*time.Second, noAnswer("a", context.DeadlineExceeded))
+	write.record(time.Second, &failure{reason: "OVERLOADED"})
+	write.record(time.Second, nil)
+	equal(t, write.patience(), 6*time.Second)
 }

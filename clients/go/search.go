@@ -256,11 +256,11 @@ func (run *search) wait(ctx context.Context) bool {
 	}
 }
 
-// abandonIfSilent ends the long attempt of a large request when its node is silent and another one is ready.
-// The pings of its connection wait behind the request, and would take longer than its deadline.
-func (s *searcher) abandonIfSilent(ctx context.Context, address string, abandon context.CancelFunc) {
+// abandonIfSilent ends a long attempt when its node is silent and another one is ready. The pings of its
+// connection can wait behind a large request, and would take longer than its deadline.
+func (s *searcher) abandonIfSilent(ctx context.Context, address string, quietMax time.Duration, abandon context.CancelFunc) {
 	began := time.Now()
-	isQuiet := func() bool { return min(time.Since(began), s.transport.quietTime(address)) >= pingInterval+silenceMin }
+	isQuiet := func() bool { return min(time.Since(began), s.transport.quietTime(address)) >= quietMax }
 	for !isQuiet() {
 		select {
 		case <-time.After(probeInterval):

@@ -329,6 +329,19 @@ func TestLargeWriteLeavesASilentNodeBeforeItsAttemptEnds(t *testing.T) {
 	})
 }
 
+func TestWriteBehindSlowOnesLeavesASilentNodeAsSoonAsOthers(t *testing.T) {
+	onNetwork(t, 3, func(t *testing.T, db *Client, n *network) {
+		learnCluster(db, n)
+		slow := db.sender.permitFor(request{method: methodWrite, write: &pendingWrite{}})
+		slow.ask()
+		defer slow.release()
+		slow.record(3*time.Second, nil)
+
+		n.set(nodeSilent, n.addresses[0])
+		putsWithin(t, attemptFirst+2*probeInterval, db, n)
+	})
+}
+
 func TestRequestsWithShortDeadlinesFindANodeToo(t *testing.T) {
 	onNetwork(t, 100, func(t *testing.T, db *Client, n *network) {
 		n.set(nodeSilent, n.addresses[:33]...)

@@ -121,9 +121,7 @@ func send[R any](ctx context.Context, s *sender, r request, isComplete func(*R) 
 		for {
 			began := time.Now()
 			responses, f = sendOnce(ctx, s, address, sent, isComplete)
-			if f == nil && s.isLarge(permit) {
-				s.large.recordSuccess(time.Since(began))
-			}
+			permit.record(time.Since(began), f)
 			if f == nil || r.write == nil || !r.write.record(f, &s.clock) {
 				return f
 			}
@@ -143,11 +141,12 @@ func (s *sender) permitFor(r request) *permit {
 	if r.method.use != useSmall {
 		return nil
 	}
-	cost := len(r.body) + r.keys*keyCost
-	if r.write != nil && cost >= largeCost || len(r.body) > smallBytesMax {
-		return s.large.newPermit(cost)
+	p := s.small.newPermit(1)
+	if cost := len(r.body) + r.keys*keyCost; r.write != nil && cost >= largeCost || len(r.body) > smallBytesMax {
+		p = s.large.newPermit(cost)
 	}
-	return s.small.newPermit(1)
+	p.isWrite = r.write != nil
+	return p
 }
 
 func (s *sender) isLarge(p *permit) bool {
@@ -216,7 +215,7 @@ type shortcut func(least time.Duration) (isSent bool, f *failure)
 // retries is what one request knows of its earlier attempts.
 type retries struct {
 	limit         time.Duration // of the first attempt
-	least         time.Duration // of the next attempt, from the times of other large requests
+	least         time.Duration // of the next attempt, from the times of other writes
 	overloadedMin time.Duration // replaces a shorter attemptMin after a refusal for overload
 	tried         []string      // since the last pause
 	timeouts      int
@@ -231,6 +230,18 @@ func (r *retries) nextLimit(isSilenceExplained bool) time.Duration {
 		doublings--
 	}
 	return max(r.limit<<min(doublings, doublingsMax), r.least)
+}
+
+// quietMax is how long a node may send nothing during a long attempt, or zero if the time limit is enough. A
+// node that receives a long message may send nothing but the answers to pings.
+func (r *retries) quietMax() time.Duration {
+	switch {
+	case r.limit > attemptFirst:
+		return pingInterval + silenceMin
+	case r.least > attemptFirst:
+		return attemptFirst
+	}
+	return 0
 }
 
 // repeat makes attempts until one succeeds, and otherwise returns the failure to report. The context has a
@@ -249,9 +260,7 @@ func (s *sender) repeat(ctx context.Context, permit *permit, limit time.Duration
 			break
 		}
 
-		if s.isLarge(permit) {
-			r.least = s.large.patience()
-		}
+		r.least = permit.patience()
 
 		// Only with the permit, since a route can expire during the wait for it.
 		if attempts == 1 && tryFirst != nil {
@@ -354,7 +363,7 @@ func (s *sender) tryNext(ctx context.Context, r *retries, try attempt) (string, 
 
 	began := time.Now()
 	limit := r.nextLimit(r.hasMetSilence && s.searcher.hasFoundReady(address))
-	f = s.tryWithin(ctx, limit, address, try, max(r.limit, r.least) > attemptFirst)
+	f = s.tryWithin(ctx, limit, address, try, r.quietMax())
 	if f == nil || f.isFromNode {
 		s.searcher.noteAnswer()
 	}
@@ -376,11 +385,11 @@ func hasTimedOut(began time.Time, limit time.Duration) bool {
 	return time.Since(began) >= limit/10*9
 }
 
-func (s *sender) tryWithin(ctx context.Context, limit time.Duration, address string, try attempt, isLarge bool) *failure {
+func (s *sender) tryWithin(ctx context.Context, limit time.Duration, address string, try attempt, quietMax time.Duration) *failure {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	if isLarge {
-		go s.searcher.abandonIfSilent(ctx, address, cancel)
+	if quietMax > 0 {
+		go s.searcher.abandonIfSilent(ctx, address, quietMax, cancel)
 	}
 
 	f := try(ctx, address)

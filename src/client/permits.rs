@@ -26,7 +26,7 @@ const LARGE_COST_MAX: usize = 4 * 1024 * 1024;
 /// The time that a request keeps for its attempt, or half of its time if that is less. A later attempt would probably end with
 /// an unknown outcome.
 const RESERVE: Duration = Duration::from_secs(2);
-/// A large write may take this many times as long as the last one. A node refuses it after two thirds of that.
+/// A write may take this many times as long as the last one of its lane. A node lets it wait for at least half of that.
 const PATIENCE_FACTOR: u32 = 3;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
@@ -40,6 +40,7 @@ pub(super) struct Permits {
 pub(super) struct Permit<'a> {
     lane: &'a Lane,
     weight: usize,
+    is_write: bool,
     /// `None` if a caller holds the permit.
     place: Option<Place>,
 }
@@ -53,7 +54,6 @@ struct Place {
 
 struct Lane {
     capacity: usize,
-    is_patient: bool,
     state: Mutex<LaneState>,
 }
 
@@ -62,7 +62,7 @@ struct LaneState {
     used: usize,
     used_by_callers: usize,
     last_number: u64,
-    /// The time of the last successful attempt. Zero once no attempt is in progress or waits.
+    /// The time of the last successful write. Zero once no attempt is in progress or waits.
     last_took: Duration,
     waiting: BTreeMap<Place, Waiter>,
 }
@@ -74,8 +74,8 @@ struct Waiter {
 
 impl Default for Permits {
     fn default() -> Permits {
-        let lane = |capacity, is_patient| Lane { capacity, is_patient, state: Mutex::default() };
-        Permits { small: lane(SMALL_ATTEMPTS_MAX, false), large: lane(LARGE_COST_MAX, true) }
+        let lane = |capacity| Lane { capacity, state: Mutex::default() };
+        Permits { small: lane(SMALL_ATTEMPTS_MAX), large: lane(LARGE_COST_MAX) }
     }
 }
 
@@ -93,14 +93,15 @@ impl Permits {
 
         state.used += weight;
         state.used_by_callers += weight;
-        Some(Permit { lane, weight, place: None })
+        Some(Permit { lane, weight, is_write: write_of(request).is_some(), place: None })
     }
 
     /// Waits for a permit, for a request with the deadline `end`. Call it only in a task of its own. Cancel-safe.
     pub(super) async fn wait(&self, request: &Request, began: Instant, end: Instant) -> Result<Permit<'_>> {
         let (lane, weight) = self.lane_and_weight(request);
         let (grant, granted) = oneshot::channel();
-        let permit = Permit { lane, weight, place: Some(lane.join(began, Waiter { weight, grant })) };
+        let place = lane.join(began, Waiter { weight, grant });
+        let permit = Permit { lane, weight, is_write: write_of(request).is_some(), place: Some(place) };
 
         let reserve = RESERVE.min(end.saturating_duration_since(Instant::now()) / 2);
         if timeout_at(end - reserve, granted).await.is_err() {
@@ -120,19 +121,16 @@ impl Permits {
 }
 
 impl Permit<'_> {
-    /// The least time for the attempt. Behind large writes that are slow but succeed, a shorter one would only be sent again.
+    /// The least time for the attempt. Behind writes that are slow but succeed, a shorter one would only be sent again.
     pub(super) fn patience(&self) -> Duration {
-        if self.lane.is_patient {
-            self.lane.state.locked().last_took * PATIENCE_FACTOR
-        } else {
-            Duration::ZERO
-        }
+        if self.is_write { self.lane.state.locked().last_took * PATIENCE_FACTOR } else { Duration::ZERO }
     }
 
-    /// Ends an attempt that has succeeded.
-    pub(super) fn succeed(self, began: Instant) {
-        if self.lane.is_patient {
-            self.lane.state.locked().last_took = began.elapsed();
+    /// Ends an attempt that has succeeded. `queued` is the time of earlier attempts that were refused for overload. A node
+    /// serves such a retry before newer writes, so the last attempt alone would hide the queue.
+    pub(super) fn succeed(self, began: Instant, queued: Duration) {
+        if self.is_write {
+            self.lane.state.locked().last_took = queued + began.elapsed();
         }
     }
 }
@@ -184,9 +182,9 @@ mod tests {
     use tokio::task::unconstrained;
 
     use super::*;
-    use quorate_api::wire::request::KeyRequest;
+    use quorate_api::wire::request::{Get, KeyRequest};
     use quorate_base::types::RequestId;
-    use quorate_base::types::request::{Mutation, Write, WriteKind};
+    use quorate_base::types::request::{Mutation, ReadKind, Write, WriteKind};
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -219,14 +217,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_large_write_behind_slow_ones_has_a_long_attempt() {
-        for (request, expected) in [(write(1, 60_000), 3 * SECOND), (write(1, 100), Duration::ZERO)] {
+    async fn only_a_write_behind_slow_ones_has_a_long_attempt() {
+        let get = Request::Keys(KeyRequest::Get(Get { key: "k".into(), read: ReadKind::Linearizable }));
+        let cases = [(write(1, 60_000), 6 * SECOND), (write(1, 100), 6 * SECOND), (get, Duration::ZERO)];
+        for (request, expected) in cases {
             let permits = Permits::default();
             let take = || permits.try_take(&request).unwrap();
             let other = take();
             let began = Instant::now();
             tokio::time::sleep(SECOND).await;
-            take().succeed(began);
+            take().succeed(began, SECOND);
             assert_eq!(take().patience(), expected);
 
             drop(other);

@@ -27,6 +27,8 @@ pub(super) struct AttemptTimes {
     pub(super) limit: Duration,
     /// The deadline of the request.
     pub(super) end: Instant,
+    /// See [`Retries::queued`](super::retries::Retries::queued).
+    pub(super) queued: Duration,
 }
 
 /// An attempt that has ended.
@@ -125,7 +127,7 @@ impl Sender {
         let left = times.end.saturating_duration_since(began);
         let answer = self.call(&address, request, cluster, times.limit.max(permit.patience()), left).await;
         let took = if answer.is_ok() {
-            permit.succeed(began);
+            permit.succeed(began, times.queued);
             Duration::ZERO
         } else {
             began.elapsed()

@@ -25,7 +25,7 @@ impl Sender {
         began: Instant,
     ) -> Result<AttemptOutcome> {
         let end = began + retries.end();
-        let times = AttemptTimes { began, limit: retries.attempt_limit(), end };
+        let times = AttemptTimes { began, limit: retries.attempt_limit(), end, queued: retries.queued() };
         let mut has_followed = false;
         loop {
             let cluster = retries.bound_cluster.or_else(|| self.known_cluster());

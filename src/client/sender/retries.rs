@@ -29,6 +29,7 @@ pub(super) struct Retries {
     /// The age at the first failure.
     first_failure: Option<Duration>,
     attempts: u32,
+    queued: Duration,
     replacements: u32,
     tried_since_wait: usize,
     may_be_applied: bool,
@@ -59,6 +60,7 @@ impl Retries {
             is_large_write: write_of(request).is_some_and(|write| write.is_large()),
             first_failure: None,
             attempts: 0,
+            queued: Duration::ZERO,
             replacements: 0,
             tried_since_wait: 0,
             may_be_applied: false,
@@ -87,7 +89,15 @@ impl Retries {
         self.patience.limit()
     }
 
+    /// The time of the attempts that a node has refused for overload.
+    pub(super) fn queued(&self) -> Duration {
+        self.queued
+    }
+
     pub(super) fn note_failure(&mut self, failed: &FailedAttempt) {
+        if matches!(failed.error, Error::Overloaded { .. }) {
+            self.queued += failed.took;
+        }
         self.attempts += 1;
         self.tried_since_wait += 1;
         self.may_be_applied |= retry::may_have_happened(&failed.error);

@@ -126,3 +126,13 @@ def test_idle_stream_ends_even_if_the_node_does_not_end_it(stream):
         phases.append(stream.phase)
     assert phases == [Phase.OPEN, Phase.RETIRED, Phase.RETIRED, Phase.ENDED]
     assert stream.next_opening_at == 1
+
+
+def test_long_attempt_lasts_only_while_the_node_answers_others(stream):
+    slow, quick = sent(stream, Call("a", WRITE, WriteRequest(), 9), CHANGE)
+    answer(stream, {"number": 2, "write": done(7)}, now=1.5)
+    stream.check_times(3)
+    assert (stream.take_ended(), stream.next_expiry()) == ([quick], 3.5)
+
+    stream.check_times(3.5)
+    assert (stream.take_ended(), slow.outcome.may_be_applied, stream.phase) == ([slow], True, Phase.RETIRED)

@@ -75,16 +75,25 @@ def test_large_writes_are_limited_by_their_cost_and_delay_no_small_one(keys, val
     assert (script.run(put(script)), script.time, script.calls[0].is_large) == (7, 0, False)
 
 
-def test_large_write_behind_slow_ones_has_a_long_attempt():
-    script = Script(After(1.5, done(7)))
-    other, _ = begin(script, 1, 60_000)
-    script.run(script.keys.put(ops.put("k", bytes(60_000)), [], None))
-    later, call = begin(script, 1, 60_000)
+@pytest.mark.parametrize("size", [100, 60_000])
+def test_write_behind_slow_ones_has_a_long_attempt(size):
+    script = Script(After(1, refusal("overloaded", 0)), After(0.5, done(7)))
+    other, _ = begin(script, 1, size)
+    script.run(script.keys.put(ops.put("k", bytes(size)), [], None))
+    later, call = begin(script, 1, size)
     assert call.timeout == 4.5
 
     other.close()
     later.close()
-    assert begin(script, 1, 60_000)[1].timeout == 2
+    assert begin(script, 1, size)[1].timeout == 2
+
+
+def test_small_write_has_no_long_attempt_at_a_node_that_may_be_silent():
+    script = Script(After(1.5, done(7)))
+    _other, _ = begin(script, 1, 100)
+    script.run(put(script))
+    script.time += 1
+    assert begin(script, 1, 100)[1].timeout == 2
 
 
 def test_retry_of_a_large_write_without_a_deadline_keeps_its_place():

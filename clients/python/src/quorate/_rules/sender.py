@@ -75,6 +75,8 @@ class _Progress:
     lane: Lane
     attempts: int = 0
     timeouts: int = 0
+    queued: float = 0
+    """The time of the attempts that a node has refused for overload."""
     has_met_silence: bool = False
     attempted: dict[str, None] = field(default_factory=dict)
     tried_since_wait: set[str] = field(default_factory=set)
@@ -84,6 +86,11 @@ class _Progress:
     def due(self) -> float:
         """The place among the requests that wait for a turn. Retries keep it."""
         return self.began if self.lane is Lane.LARGE else min(self.deadline, self.began + DUE_MAX)
+
+    @property
+    def is_patient(self) -> bool:
+        """Whether its attempts grow with the time of other writes. A lock has no time for that."""
+        return self.is_write and self.lane is not Lane.LOCKS
 
     def attempt_min(self, failure: Failure) -> float:
         """The least time for another attempt."""
@@ -325,7 +332,9 @@ class Sender:
                 return unreachable
             is_crowded = progress.lane is Lane.LARGE and turn.others >= SHARING_ATTEMPTS_MAX
             is_apart = is_crowded or progress.size > SMALL_BYTES_MAX
-            began, limit = self.environment.now(), max(limit, turns.patience)
+            began = self.environment.now()
+            if progress.is_patient and (progress.lane is Lane.LARGE or self._is_alive(progress.address)):
+                limit = max(limit, turns.patience)
             outcome = yield from attempt(progress.address, limit, is_apart)
             is_refused = isinstance(outcome, Failure) and outcome.reason == "UNAUTHENTICATED"
             if is_refused and self._maybe_reread_token():
@@ -333,11 +342,19 @@ class Sender:
             took = self.environment.now() - began
             if retries.has_timed_out(took, limit):
                 self._count_timeout(progress)
-            if progress.lane is Lane.LARGE and not isinstance(outcome, Failure):
-                turns.record_success(took)
+            # A node serves a refused write before newer ones, so its last attempt would hide the queue.
+            if isinstance(outcome, Failure):
+                progress.queued += took if outcome.reason == "OVERLOADED" else 0
+            elif progress.is_patient:
+                turns.record_success(progress.queued + took)
             return outcome
         finally:
             turns.end(turn)
+
+    def _is_alive(self, address: str) -> bool:
+        """Whether a node has just answered a request or a lookup. Pings notice a silent node only later."""
+        now = self.environment.now()
+        return self.routes.has_just_answered(address, now) or self.leaders.shards.is_confirmed(address, now)
 
     def _avoid_silent_nodes(self, progress: _Progress) -> Steps[Failure | None]:
         """Replaces a silent address with the result of a search."""

@@ -134,10 +134,10 @@ class RequestStream:
     def check_times(self, now: float) -> None:
         if self._waiting:
             self._used_at = now
-        late = [each for each in list(self._waiting.values()) if now >= each.began + each.call.timeout]
+        late = [each for each in list(self._waiting.values()) if now >= self._expiry_of(each)]
         for request in late:
             self._expire(request)
-        if any(self._arrived_at <= request.began for request in late):
+        if any(self._arrived_at <= max(request.began, now - ATTEMPT_FIRST) for request in late):
             self.retire(now, PAUSE_SHORT)
         unused = now - self._used_at
         if self.phase is Phase.OPENING and unused >= OPENING_MAX:
@@ -149,9 +149,7 @@ class RequestStream:
 
     def next_expiry(self) -> float:
         """When the time of the first waiting request ends."""
-        return min(
-            (each.began + each.call.timeout for each in list(self._waiting.values())), default=math.inf
-        )
+        return min(map(self._expiry_of, list(self._waiting.values())), default=math.inf)
 
     def retire(self, now: float, pause: float) -> None:
         """Sends nothing more. The first reason decides on the time until the next stream."""
@@ -176,6 +174,10 @@ class RequestStream:
     def take_ended(self) -> list[Request]:
         ended, self._ended = self._ended, []
         return ended
+
+    def _expiry_of(self, request: Request) -> float:
+        """A long attempt lasts only while the node answers others, or a silent node would delay it more."""
+        return min(request.began + request.call.timeout, max(request.began, self._arrived_at) + ATTEMPT_FIRST)
 
     def _outcome_of(self, request: Request, answer: NumberedAnswer, now: float) -> Any:
         field = request.call.method.field

@@ -13,7 +13,7 @@ LARGE_COST = 8 * 2**10
 BYTES_MAX = 4 * 2**20
 # An attempt counts at least this much, which allows 256.
 BYTES_LEAST = 16 * 2**10
-# A large write may take this many times as long as the last one. A node refuses it after two thirds of that.
+# A write may take this many times as long as the last one. A node lets it wait for at least half of that.
 PATIENCE_FACTOR = 3
 
 
@@ -44,7 +44,7 @@ class Turns:
         self.granted = 0
         """The number of attempts in progress."""
         self.patience = 0.0
-        """The least time for an attempt. Behind slow ones that succeed, a shorter one would be sent again."""
+        """The least time for a write. Behind slow ones that succeed, a shorter attempt would be repeated."""
         self._waiting: list[tuple[float, int, Turn]] = []
         self._numbers = count()
 
@@ -67,7 +67,7 @@ class Turns:
                 self.patience = 0.0
 
     def record_success(self, took: float) -> None:
-        """Takes the time of an attempt that still has its turn."""
+        """Takes the time of a write that still has its turn."""
         self.patience = PATIENCE_FACTOR * took
 
     def _grant(self) -> None:
