@@ -35,7 +35,7 @@ pub struct Progress {
     /// Whether the promotion was for practice. The source then keeps its clients.
     #[serde(default)]
     pub is_drill: bool,
-    /// Whether the run maintains the following fields. A run of an earlier release removes them.
+    /// Set by every run. Nodes of 0.10.0 check [`Progress::defining`] only then.
     #[serde(default)]
     pub is_detailed: bool,
     /// A timestamp **of the standby** at which it had the keys of the source at one moment. All writes of later rounds

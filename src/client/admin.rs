@@ -472,8 +472,7 @@ fn check_one_cluster(answers: &[(String, Result<NodeStatus>)]) -> Result<()> {
 fn missing_members(cluster: &ClusterStatus) -> Vec<Member> {
     let mut missing: BTreeMap<NodeId, Member> = BTreeMap::new();
     for member in cluster.nodes.values().flat_map(|node| &node.members) {
-        // Nodes of earlier versions also list removed members.
-        if !member.is_removed() && !cluster.nodes.contains_key(&member.id) {
+        if !cluster.nodes.contains_key(&member.id) {
             missing.insert(member.id, member.clone());
         }
     }

@@ -269,7 +269,7 @@ async fn nodes_that_answer_only_the_command_are_not_lost() {
 
     for endpoints in [&all, &survivor] {
         let with_plan = format!("{RECOVER} --plan 1");
-        let refused = |words| assert_refused(endpoints, words, "this command gets an answer from n2, n3");
+        let refused = |words| assert_refused(endpoints, words, "n2 answers this command, so it is not lost");
         tokio::join!(refused(RECOVER), refused(&with_plan));
     }
 

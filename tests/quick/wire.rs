@@ -498,7 +498,7 @@ impl RecordingNode {
             }
             Request::Internal(InternalRequest::QuietHeartbeats(heartbeats)) => {
                 let rejected = heartbeats.heartbeats.iter().skip(1).map(|heartbeat| heartbeat.route.to);
-                let answer = QuietAnswer { rejected: rejected.collect(), keeps_list: heartbeats.list == 7 };
+                let answer = QuietAnswer { rejected: rejected.collect() };
                 Response::Internal(InternalResponse::QuietHeartbeats(answer))
             }
             Request::Internal(InternalRequest::ReadPositions(questions)) => {

@@ -6398,7 +6398,7 @@ pub struct QuietHeartbeats {
     #[prost(message, repeated, tag = "1")]
     pub heartbeats: ::prost::alloc::vec::Vec<QuietHeartbeat>,
     /// The number of a list, chosen at random. A replica that accepts its heartbeat joins the list. The message also counts
-    /// as a heartbeat for the replicas that have joined it before. Default: no list.
+    /// as a heartbeat for the replicas that have joined it before. Never 0.
     #[prost(fixed64, tag = "2")]
     pub list: u64,
 }
@@ -6408,7 +6408,7 @@ pub struct RejectedHeartbeats {
     /// The ids of the receiving replicas whose state differs. They need usual heartbeats.
     #[prost(uint64, repeated, tag = "1")]
     pub replicas: ::prost::alloc::vec::Vec<u64>,
-    /// Whether the receiver keeps the list. An earlier release does not, and needs all heartbeats in each message.
+    /// Always true. Without it, a node of 0.10.0 sends all heartbeats in each message.
     #[prost(bool, tag = "2")]
     pub keeps_list: bool,
 }
@@ -6505,22 +6505,19 @@ pub mod append_frame {
         /// replica has not supported a leader in any later term.
         #[prost(uint64, tag = "10")]
         Term(u64),
-        /// To the receiver: heartbeats of quiet groups. The response is a rejected frame or failed. An earlier release
-        /// responds with failed.
+        /// To the receiver: heartbeats of quiet groups. The response is a rejected frame or failed.
         #[prost(message, tag = "11")]
         Quiet(super::QuietHeartbeats),
         /// To the sender: which quiet heartbeats were not accepted.
         #[prost(message, tag = "12")]
         Rejected(super::RejectedHeartbeats),
-        /// To the receiver: like question, for several replicas. The response is a terms frame or failed. An earlier release
-        /// responds with failed.
+        /// To the receiver: like question, for several replicas. The response is a terms frame or failed.
         #[prost(message, tag = "13")]
         Questions(super::TermQuestions),
         /// To the sender: the response to questions.
         #[prost(message, tag = "14")]
         Terms(super::Terms),
-        /// To the receiver: requests read positions. The response is a positions frame or failed. An earlier release responds
-        /// with failed.
+        /// To the receiver: requests read positions. The response is a positions frame or failed.
         #[prost(message, tag = "15")]
         PositionQuestions(super::PositionQuestions),
         /// To the sender: the response to position_questions.
@@ -6881,7 +6878,7 @@ pub mod form_response {
         /// The initial nodes, in the order of their ids.
         #[prost(message, repeated, tag = "3")]
         pub founders: ::prost::alloc::vec::Vec<super::Founder>,
-        /// Not set: the receiver has an earlier version or is starting.
+        /// Not set: the receiver is starting.
         #[prost(message, optional, tag = "4")]
         pub welcome: ::core::option::Option<super::Welcome>,
     }
@@ -7939,10 +7936,10 @@ pub struct SurveyNodeResponse {
     /// The node's replicas and what it knows about the cluster, encoded like a stored value.
     #[prost(bytes = "bytes", tag = "1")]
     pub survey: ::prost::bytes::Bytes,
-    /// The highest bounds epoch in the node's routes and in its replica of placement; 0 from earlier releases.
+    /// The highest bounds epoch in the node's routes and in its replica of placement.
     #[prost(uint64, tag = "2")]
     pub highest_bounds: u64,
-    /// The highest timestamp of the node's replicas; 0 from earlier releases.
+    /// The highest timestamp of the node's replicas.
     #[prost(uint64, tag = "3")]
     pub highest_timestamp: u64,
     /// The ids of its replicas that lack entries which they have acknowledged, and so do not vote.

@@ -109,7 +109,7 @@ impl IdentityCell {
     }
 
     /// Rejects a call if `sender` was removed or is outdated, or another process has its identity now. Accepts other calls
-    /// of earlier versions, which do not send their starts.
+    /// without starts, which a node sends until it has recorded its start.
     pub fn check_start(&self, headers: &MetadataMap, sender: NodeId) -> Result<()> {
         if self.0.removed.read().unwrap_or_else(PoisonError::into_inner).contains(&sender) {
             return Err(Error::unavailable(sender, "the calling node was removed from the cluster"));
@@ -245,10 +245,10 @@ mod tests {
         assert!(accepts(&sent_by(&[5])));
         assert!(accepts(&sent_by(&[4, 5, 6])), "the node was restarted");
         assert!(!accepts(&sent_by(&[4, 7])));
-        let earlier_version = headers(&from, &member(&to));
-        assert!(accepts(&earlier_version));
+        let without_starts = headers(&from, &member(&to));
+        assert!(accepts(&without_starts));
         receiver.remove(from.node);
-        assert!(!accepts(&sent_by(&[5])) && !accepts(&earlier_version));
+        assert!(!accepts(&sent_by(&[5])) && !accepts(&without_starts));
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! The client on whose behalf a node forwards a request, so that the receiver can tell a flood from other callers.
 //!
-//! Within a task it is a task-local value. Between nodes it is a header, or a field of a frame. It gives no rights. Nodes of
-//! earlier versions neither send nor read it.
+//! Within a task it is a task-local value. Between nodes it is a header, or a field of a frame. It gives no rights.
 
 use tokio::task::futures::TaskLocalFuture;
 use tonic::metadata::{MetadataMap, MetadataValue};

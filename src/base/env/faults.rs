@@ -22,17 +22,11 @@ pub struct Faults {
     /// Additional duration of each sync.
     pub sync_delay_ms: u64,
     /// Additional duration of each read of a file of sled or fjall, except in compactions.
-    #[serde(skip_serializing_if = "is_zero")]
     pub read_delay_ms: u64,
     /// The disk is full: no file can grow, and no bytes are free.
     pub full: bool,
     /// How far the wall clock is ahead; negative if it is behind.
     pub clock_offset_ms: i64,
-}
-
-/// Nodes of earlier releases refuse a file with a field that they do not know.
-fn is_zero(number: &u64) -> bool {
-    *number == 0
 }
 
 /// How often to read the control file.

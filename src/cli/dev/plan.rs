@@ -33,8 +33,7 @@ pub(super) struct Plan {
     pub(super) dir: PathBuf,
     pub(super) nodes: u16,
     base_port: u16,
-    /// Omitted if false, so that earlier versions can read the file.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default)]
     pub(super) tls: bool,
     /// Nodes whose port for the etcd API is free.
     #[serde(skip)]

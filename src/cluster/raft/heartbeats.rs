@@ -101,9 +101,9 @@ async fn send_quiet(node: Arc<dyn Service>, (quiet, list): (Unsent, Arc<SentList
     else {
         return list.record_failure();
     };
-    let list = answer.keeps_list.then_some(&list).inspect(|list| list.record_answer(sent));
+    list.record_answer(sent);
     for (group, heartbeat) in quiet {
-        group.record_answer(&heartbeat, !answer.rejected.contains(&heartbeat.route.to), (list, sent));
+        group.record_answer(&heartbeat, !answer.rejected.contains(&heartbeat.route.to), (&list, sent));
     }
 }
 
@@ -112,13 +112,10 @@ impl HeardLists {
     pub fn answer(&self, quiet: &QuietHeartbeats, receiver: impl Fn(Route) -> Option<Group>) -> QuietAnswer {
         let list = self.record(quiet.list);
         let is_accepted = |heartbeat: &&QuietHeartbeat| {
-            receiver(heartbeat.route).is_some_and(|group| group.accept_heartbeat(heartbeat, list.as_ref()))
+            receiver(heartbeat.route).is_some_and(|group| group.accept_heartbeat(heartbeat, &list))
         };
         let rejected = quiet.heartbeats.iter().filter(|heartbeat| !is_accepted(heartbeat));
-        QuietAnswer {
-            rejected: rejected.map(|heartbeat| heartbeat.route.to).collect(),
-            keeps_list: list.is_some(),
-        }
+        QuietAnswer { rejected: rejected.map(|heartbeat| heartbeat.route.to).collect() }
     }
 }
 
@@ -277,7 +274,7 @@ impl Group {
 
     /// Compares a quiet heartbeat with the state of this replica. Returns whether it counts as a message of the
     /// leader. If not, the leader must send one through openraft.
-    fn accept_heartbeat(&self, heartbeat: &QuietHeartbeat, list: Option<&Arc<HeardList>>) -> bool {
+    fn accept_heartbeat(&self, heartbeat: &QuietHeartbeat, list: &Arc<HeardList>) -> bool {
         let log = self.inner.store.log().state();
         let applied = *self.applied().borrow();
         let mut messages = self.inner.leader_messages();
@@ -285,7 +282,7 @@ impl Group {
         if is_accepted {
             messages.last = Instant::now();
             messages.is_heard = true;
-            messages.list = list.cloned();
+            messages.list = Some(Arc::clone(list));
         }
         is_accepted
     }
@@ -294,7 +291,7 @@ impl Group {
         &self,
         heartbeat: &QuietHeartbeat,
         is_accepted: bool,
-        (list, sent): (Option<&Arc<SentList>>, Instant),
+        (list, sent): (&Arc<SentList>, Instant),
     ) {
         let sent = sent.saturating_duration_since(self.inner.opened);
         let mut heartbeats = self.inner.heartbeats();
@@ -306,7 +303,7 @@ impl Group {
         if !is_accepted {
             self.inner.store.sleep.wake();
             self.send_full_heartbeat();
-        } else if let Some(list) = list {
+        } else {
             self.inner.listed().join(heartbeat.route.to, list);
             if self.leading() != Ok(heartbeat.term) {
                 self.inner.leave_lists();

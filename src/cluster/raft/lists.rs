@@ -182,20 +182,17 @@ impl HeardList {
 pub struct HeardLists(Mutex<BTreeMap<u64, Weak<HeardList>>>);
 
 impl HeardLists {
-    /// Records a message with this number. `None` for 0, which a node of an earlier release sends.
-    pub(super) fn record(&self, number: u64) -> Option<Arc<HeardList>> {
-        if number == 0 {
-            return None;
-        }
+    /// Records a message with this number.
+    pub(super) fn record(&self, number: u64) -> Arc<HeardList> {
         let mut lists = self.0.locked();
         if let Some(list) = lists.get(&number).and_then(Weak::upgrade) {
             *list.0.locked() = Instant::now();
-            return Some(list);
+            return list;
         }
         lists.retain(|_, list| list.strong_count() > 0);
         let list = Arc::new(HeardList(Mutex::new(Instant::now())));
         lists.insert(number, Arc::downgrade(&list));
-        Some(list)
+        list
     }
 }
 

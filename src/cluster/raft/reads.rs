@@ -87,7 +87,7 @@ impl Group {
         self.read_round(None).await
     }
 
-    /// As [`Group::read_position`], for the readers of a follower. A follower of an earlier release confirms nothing.
+    /// As [`Group::read_position`], for the readers of a follower.
     ///
     /// # Errors
     /// As [`Group::read_position`]. `NotLeader` also when the follower is in a later term.

@@ -52,11 +52,9 @@ impl History {
         }
     }
 
-    /// Records that a node has sent no history. `version` is known if it runs an earlier release.
-    pub fn add_silence(&mut self, node: NodeId, version: Option<String>) {
-        if let Some(version) = version {
-            self.facts.insert(node, NodeFacts { version, ..NodeFacts::default() });
-        } else if let Some(facts) = self.facts.get_mut(&node) {
+    /// Records that a node has sent no history.
+    pub fn add_silence(&mut self, node: NodeId) {
+        if let Some(facts) = self.facts.get_mut(&node) {
             (facts.memory_bytes, facts.watches) = (None, None);
         }
     }

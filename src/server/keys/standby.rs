@@ -109,8 +109,8 @@ pub(crate) async fn refuse_if_standby(host: &Host, until: Instant) -> Result<()>
 pub(crate) async fn is_copied_keyspace(host: &Host, name: &KeyspaceName, until: Instant) -> Result<bool> {
     match progress(host, until).await? {
         Some(progress) if progress.defining.as_ref() == Some(name) => Ok(true),
-        Some(progress) if progress.is_detailed => Err(refusal(&progress)),
-        Some(_) | None => Ok(false),
+        Some(progress) => Err(refusal(&progress)),
+        None => Ok(false),
     }
 }
 

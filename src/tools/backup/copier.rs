@@ -347,17 +347,12 @@ impl Group<'_> {
             let mut rest = wanted.range.clone();
             let page = match self.node.admin.read_changes(wanted, Some(PAGE_WAIT)).await {
                 Ok(page) => page,
-                // A node of an earlier version has no changes.
-                Err(error @ (Error::Invalid { .. } | Error::Internal(_))) => {
+                Err(Error::Invalid { reason, .. }) => {
                     // The newest version of this key has been read.
                     if self.has_last(&rest.start) {
                         rest.start = after_key(&rest.start);
                     }
                     if !rest.is_empty() {
-                        let reason = match error {
-                            Error::Invalid { reason, .. } => reason,
-                            error => error.to_string(),
-                        };
                         self.copied.in_full.push((rest.clone(), reason));
                         self.read(rest, at).await?;
                     }

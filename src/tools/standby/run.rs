@@ -272,7 +272,8 @@ impl Standby {
         // Asked after the keys were read: a hash keyspace cannot be created when its keys exist.
         let (keyspaces, recovery) = try_join!(source.keyspaces(), source.recovery())?;
         self.check_recovery(recovery)?;
-        if keyspaces != self.keyspaces && self.target.define(&keyspaces).await? {
+        if keyspaces != self.keyspaces {
+            self.target.define(&keyspaces).await?;
             self.keyspaces = keyspaces;
         }
         Ok(())

@@ -22,7 +22,7 @@ use quorate_api::standby_record::{
     OWNER_KEY, PROGRESS_KEY, Progress, etcd_keyspace_of, is_copied, revisions_in,
 };
 use quorate_api::wire::request::OverviewQuery;
-use quorate_base::types::keyspace::{Definition, Keyspace, KeyspaceName, Layout};
+use quorate_base::types::keyspace::{Definition, Keyspace, KeyspaceName};
 use quorate_base::types::overview::Arrangement;
 use quorate_base::types::request::{Condition, KeyVersion, Operation};
 use quorate_base::types::standby::{PROMOTION_SETTING, SOURCE_SETTING, USERS_KEY};
@@ -332,37 +332,21 @@ impl Target {
         Ok(all.into_iter().chain(surplus).collect())
     }
 
-    /// Creates and deletes keyspaces as in the source, except those of etcd clients. Returns false if one cannot be
-    /// deleted yet: a node of an earlier release refuses that while it has keys.
-    pub async fn define(&mut self, wanted: &[Definition]) -> Result<bool> {
+    /// Creates and deletes keyspaces as in the source, except those of etcd clients.
+    pub async fn define(&mut self, wanted: &[Definition]) -> Result<()> {
         self.wait_for_parts(0).await?;
         let known = self.admin.keyspaces(None).await?;
-        let mut is_complete = true;
         for Definition { keyspace, retired } in wanted.iter().filter(|it| !it.keyspace.is_for_etcd()) {
-            match (known.iter().find(|known| known.keyspace == *keyspace), retired) {
-                (None, false) => self.create(keyspace).await?,
+            let arrangement = match (known.iter().find(|known| known.keyspace == *keyspace), retired) {
+                (None, false) => Arrangement::CreateKeyspace(keyspace.clone()),
                 (Some(Definition { retired: false, .. }), true) => {
-                    let deletion = Arrangement::DeleteKeyspace { name: keyspace.name.clone() };
-                    is_complete &= self.arrange(&keyspace.name, deletion).await.is_ok();
+                    Arrangement::DeleteKeyspace { name: keyspace.name.clone() }
                 }
-                (None, true) | (Some(_), _) => {}
-            }
+                (None, true) | (Some(_), _) => continue,
+            };
+            self.arrange(&keyspace.name, arrangement).await?;
         }
-        Ok(is_complete)
-    }
-
-    async fn create(&mut self, keyspace: &Keyspace) -> Result<()> {
-        let creation = || Arrangement::CreateKeyspace(keyspace.clone());
-        match self.arrange(&keyspace.name, creation()).await {
-            // A node of an earlier release requires an empty range. The source had no keys there when the keyspace was
-            // created, but their deletion is not here yet.
-            Err(Error::Invalid { .. }) if keyspace.layout != Layout::Ordered => {
-                let deletions = self.differences(keyspace.range(), Vec::new()).await?;
-                self.store(deletions).await?;
-                self.arrange(&keyspace.name, creation()).await
-            }
-            created => created,
-        }
+        Ok(())
     }
 
     /// Creates or deletes a keyspace. The progress names it meanwhile, so that nodes accept the change.

@@ -1,8 +1,7 @@
 //! Sends the small requests of a client through the stream `Kv.Requests`. The receiver is in `server/ports/grpc/request_stream.rs`.
 //!
 //! Requests use a stream only while it is open, and are sent as separate gRPC calls otherwise. So they also work with a
-//! node of an earlier release, or a proxy that does not pass the stream. Watches have a stream of their own, because their
-//! answers can be large.
+//! proxy that does not pass the stream. Watches have a stream of their own, because their answers can be large.
 
 mod schedule;
 mod stream;

@@ -47,7 +47,6 @@ pub fn starting_node_of(request: v1::OverviewRequest) -> Result<ForCluster<NodeI
     Ok((NodeId(request.starting_node), decode_cluster_id(&request.cluster_id)?))
 }
 
-/// Earlier releases ignore the node, and send all shards.
 pub fn starting_node_out(node: NodeId, cluster: Option<ClusterId>) -> v1::OverviewRequest {
     v1::OverviewRequest { cluster_id: cluster_bytes(cluster), shards: true, starting_node: node.0 }
 }

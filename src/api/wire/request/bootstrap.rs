@@ -78,7 +78,7 @@ pub enum FormResponse {
         cluster: ClusterId,
         /// The initial nodes of the cluster, in the order of their ids.
         initial_nodes: Vec<InitialNode>,
-        /// `None`: the node has an earlier version or is starting.
+        /// `None`: the node is starting.
         welcome: Option<Box<Welcome>>,
     },
 }

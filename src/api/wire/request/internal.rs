@@ -26,7 +26,7 @@ requests! {
     /// Adds the sender to the cluster.
     join: Join(join: JoinRequest) -> joined: JoinResponse;
     /// Returns the position that a follower must have applied before it answers a linearizable read. For the
-    /// leader of the group. A follower of an earlier release confirms nothing.
+    /// leader of the group.
     read_position: ReadPosition(group: GroupId, confirmation: Option<Confirmation>) -> position: Position;
     /// Changes placement's state. For the leader of placement's group.
     placement: Placement(command: PlacementCommand) -> answer: PlacementAnswer;

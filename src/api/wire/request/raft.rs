@@ -124,7 +124,7 @@ pub struct QuietHeartbeat {
 pub struct QuietHeartbeats {
     pub heartbeats: Vec<QuietHeartbeat>,
     /// The message also counts as a heartbeat for the replicas that have accepted a heartbeat with this list
-    /// number. 0 means that there is no list.
+    /// number.
     pub list: u64,
 }
 
@@ -133,8 +133,6 @@ pub struct QuietHeartbeats {
 pub struct QuietAnswer {
     /// The receivers whose state differs. They need heartbeats through openraft.
     pub rejected: Vec<ReplicaId>,
-    /// False from a node of an earlier release, which needs all heartbeats in each message.
-    pub keeps_list: bool,
 }
 
 /// What a follower tells its leader when it asks for a read position.

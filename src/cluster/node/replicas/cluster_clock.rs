@@ -202,7 +202,6 @@ impl ClusterClock {
         self.0.median.store(median, Ordering::Relaxed);
     }
 
-    /// `None` also for a node of an earlier release, which does not know the request.
     async fn ask(&self, node: NodeId) -> Option<Reading> {
         let (asked, request) = (Instant::now(), InternalRequest::clock());
         let call = Call { request, deadline: ANSWER_MAX, forwarded: true, cluster: None };

@@ -7,7 +7,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use quorate_api::wire::request::{AdminRequest, Audience, Call, InternalRequest, StatusQuery, TypedRequest};
+use quorate_api::wire::request::{Call, InternalRequest};
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::TaskResult;
 use quorate_base::telemetry::{process, traffic};
@@ -123,32 +123,27 @@ async fn copy_samples(host: &Host, end_ms: u64) {
     host.diagnostics.history.locked().complete(end_ms);
 }
 
-/// Returns whether the node has sent its history. A node of an earlier release tells only its version.
+/// Returns whether the node has sent its history.
 async fn copy_own_samples(host: &Host, node: NodeId) -> bool {
     if copy_from(host, node, false).await {
         return true;
     }
 
-    let status = ask(host, node, AdminRequest::status(StatusQuery::default())).await;
-    host.diagnostics.history.locked().add_silence(node, status.map(|status| status.version));
+    host.diagnostics.history.locked().add_silence(node);
     false
 }
 
-/// Returns whether the node has answered.
+/// Returns whether the node has answered. Errors are not logged: placement reports silent nodes, and the console shows whose
+/// samples are missing.
 async fn copy_from(host: &Host, node: NodeId, with_copies: bool) -> bool {
-    let query = host.diagnostics.history.locked().query(node, with_copies);
-    let Some(part) = ask(host, node, InternalRequest::history(query)).await else {
+    let request = InternalRequest::history(host.diagnostics.history.locked().query(node, with_copies));
+    let call = Call { request, deadline: ANSWER_MAX, forwarded: true, cluster: Some(host.identity.cluster) };
+    let Ok(Ok(part)) = timeout(ANSWER_MAX, host.cluster.channel.node(node).ask(call)).await else {
         return false;
     };
 
     host.diagnostics.history.locked().add(node, *part);
     true
-}
-
-/// Errors are not logged: placement reports silent nodes, and the console shows whose samples are missing.
-async fn ask<A, Q: Audience>(host: &Host, node: NodeId, request: TypedRequest<A, Q>) -> Option<A> {
-    let call = Call { request, deadline: ANSWER_MAX, forwarded: true, cluster: Some(host.identity.cluster) };
-    timeout(ANSWER_MAX, host.cluster.channel.node(node).ask(call)).await.ok()?.ok()
 }
 
 /// Records the progress of a standby cluster in the history. After an error, the earlier progress stays.

@@ -114,7 +114,6 @@ pub async fn run(args: TxnArgs, context: &Context) -> Result<(), Failure> {
         Outcome::Done { version, deleted } => (version, deleted),
         Outcome::ConditionFailed { condition, actual } => {
             let at = condition as usize;
-            // A node of an earlier version returns the result of another write with the same id.
             let (Some(requirement), Some(line)) = (requirements.get(at), condition_lines.get(at)) else {
                 return Err(Error::reused_request_id().into());
             };

@@ -128,7 +128,6 @@ async fn running_nodes(
     if let Some(reason) = endpoints.unexplained_silence(request) {
         return Err(Error::invalid("endpoints", reason));
     }
-    running.check_reached(endpoints, admin, limit).await?;
     Ok(ids)
 }
 

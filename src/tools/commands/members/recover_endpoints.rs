@@ -111,7 +111,7 @@ impl EndpointAnswers {
 
     /// The warnings for words in `--lost` that are the name of one node and the id of another.
     pub(super) fn ambiguities(&self, request: &RecoveryRequest) -> Vec<String> {
-        let members: Vec<&Member> = self.members().filter(|member| !member.is_removed()).collect();
+        let members: Vec<&Member> = self.members().collect();
         request.lost.iter().filter_map(|word| ambiguity(word, &members)).collect()
     }
 

@@ -13,7 +13,6 @@ use quorate_api::wire::request::NodeStatus;
 use quorate_api::wire::status::REQUIRES_TLS;
 use quorate_base::injected::is_injected;
 use quorate_base::types::NodeId;
-use quorate_base::types::inspection::InspectionQuery;
 use quorate_base::types::node::Member;
 use quorate_base::types::recovery::RecoveryRequest;
 use quorate_client::Admin;
@@ -76,40 +75,10 @@ impl RunningNodes {
         Ok(ids.into_iter().collect())
     }
 
-    /// Fails unless the coordinator reaches the nodes that have answered. One of 0.7.0 does not check that itself.
-    pub(super) async fn check_reached(
-        &self,
-        endpoints: &EndpointAnswers,
-        admin: &Admin,
-        limit: Duration,
-    ) -> Result<()> {
-        let coordinator = &endpoints.coordinator;
-        let running =
-            endpoints.running[0].members.iter().filter(|member| self.answered.contains_key(&member.id));
-        let forward =
-            |member: &Member| admin.inspect(coordinator, InspectionQuery::new(Some(member.id), None), limit);
-        let answers = running.clone().zip(join_all(running.map(forward)).await);
-
-        // A caller that may not inspect may not recover either, and the coordinator names the level that it needs.
-        let cut_off =
-            answers.filter(|(_, answer)| !matches!(answer, Ok(_) | Err(Error::PermissionDenied { .. })));
-        let names: Vec<&str> = cut_off.map(|(member, _)| member.name.as_str()).collect();
-        if names.is_empty() {
-            return Ok(());
-        }
-
-        let reason = format!(
-            "this command gets an answer from {}, but the node at {coordinator} does not. Both sides could accept writes \
-             after a recovery. Repair the network between them, or stop the lost nodes permanently",
-            names.join(", ")
-        );
-        Err(Error::invalid("lost", reason))
-    }
-
     /// The other members that they know, with duplicates.
     fn unanswered(&self) -> impl Iterator<Item = &Member> {
         let members = self.answered.values().flat_map(|status| &status.members);
-        members.filter(|member| !member.is_removed() && !self.answered.contains_key(&member.id))
+        members.filter(|member| !self.answered.contains_key(&member.id))
     }
 }
 

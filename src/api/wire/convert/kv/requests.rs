@@ -385,7 +385,6 @@ pub fn encode_write(write: Write, cluster: Option<ClusterId>) -> WriteOut {
     })
 }
 
-/// A node of an earlier release ignores the freshness, and then answers with the stronger guarantee.
 fn encode_read_kind(read: ReadKind) -> i32 {
     let kind = if read == ReadKind::Follower { v1::ReadKind::Follower } else { v1::ReadKind::Linearizable };
     kind.into()

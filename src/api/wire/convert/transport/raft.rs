@@ -183,12 +183,15 @@ pub fn quiet_of(quiet: v1::QuietHeartbeats) -> Result<QuietHeartbeats> {
     Ok(QuietHeartbeats { heartbeats, list: quiet.list })
 }
 
-pub fn rejected_out(QuietAnswer { rejected, keeps_list }: QuietAnswer) -> v1::RejectedHeartbeats {
-    v1::RejectedHeartbeats { replicas: rejected.into_iter().map(|replica| replica.0).collect(), keeps_list }
+pub fn rejected_out(QuietAnswer { rejected }: QuietAnswer) -> v1::RejectedHeartbeats {
+    v1::RejectedHeartbeats {
+        replicas: rejected.into_iter().map(|replica| replica.0).collect(),
+        keeps_list: true,
+    }
 }
 
-pub fn rejected_of(v1::RejectedHeartbeats { replicas, keeps_list }: v1::RejectedHeartbeats) -> QuietAnswer {
-    QuietAnswer { rejected: replicas.into_iter().map(ReplicaId).collect(), keeps_list }
+pub fn rejected_of(v1::RejectedHeartbeats { replicas, .. }: v1::RejectedHeartbeats) -> QuietAnswer {
+    QuietAnswer { rejected: replicas.into_iter().map(ReplicaId).collect() }
 }
 
 pub fn questions_out(routes: Vec<Route>) -> v1::TermQuestions {

@@ -264,7 +264,7 @@ function summaryText({ slots }) {
 function gapsText(history, { slots, sampleMs, endMs }, nameOf) {
   const texts = history.nodes.map(({ id, has_samples: hasSamples, engine }) => {
     // A node with an engine has sent its facts, so it has only just started.
-    if (!hasSamples) return engine === null ? `No history of ${nameOf(id)}: it is down or runs an earlier release.` : '';
+    if (!hasSamples) return engine === null ? `No history of ${nameOf(id)}: it is down or cannot be reached.` : '';
     const times = slots.flatMap((sample) => (sample?.missing.includes(id) ? [sample.end_ms] : []));
     if (times.length === 0) return '';
     const [first, last] = [times[0] - sampleMs, times[times.length - 1]];

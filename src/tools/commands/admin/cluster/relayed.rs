@@ -18,7 +18,7 @@ use crate::commands::common::context::Context;
 
 /// Short, because a node that hangs has already delayed the command once.
 const RELAY_DEADLINE: Duration = Duration::from_secs(1);
-/// Of endpoints, and of other nodes. More than one, because a relay can have a cut link or an earlier release.
+/// Of endpoints, and of other nodes. More than one, because a relay can have a cut link.
 const RELAYS_MAX: usize = 3;
 
 /// The nodes that have answered only through another node.
