@@ -3944,6 +3944,9 @@ pub struct Finding {
     /// Empty otherwise.
     #[prost(string, tag = "4")]
     pub obstacle: ::prost::alloc::string::String,
+    /// The explanation without a leading "held: ". Empty if the leader of placement runs 0.10.0.
+    #[prost(string, tag = "5")]
+    pub reason: ::prost::alloc::string::String,
 }
 /// The response to ExplainRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]

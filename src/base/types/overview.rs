@@ -176,16 +176,11 @@ pub struct Finding {
     /// `in_order`: nothing to do. `planned`: an operator is planned. `held`: an operator is needed, but
     /// cannot start yet.
     pub state: String,
-    /// The reason, as a sentence. It has no sampled key, since a caller may lack the right to read that.
+    /// The state and its reason, as a sentence. It has no sampled key, since a caller may lack the right to read that.
     pub text: String,
+    /// The text without a leading `held: `, for a place that shows the state itself.
+    pub reason: String,
     pub obstacle: Option<SplitObstacle>,
-}
-
-impl Finding {
-    /// The text without the state that it begins with.
-    pub fn reason(&self) -> &str {
-        self.text.strip_prefix("held: ").unwrap_or(&self.text)
-    }
 }
 
 /// Why a shard is not split, if only its clients can change that.

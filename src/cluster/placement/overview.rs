@@ -66,6 +66,7 @@ impl OverviewSource<'_> {
             aim: "placement".to_owned(),
             state: "held".to_owned(),
             text: "held: placement is paused".to_owned(),
+            reason: "placement is paused".to_owned(),
             obstacle: None,
         });
         let findings = explanation.findings.into_iter();
@@ -78,6 +79,7 @@ impl OverviewSource<'_> {
                     aim: goal.as_str().to_owned(),
                     state: state_of(&finding).to_owned(),
                     text: finding.to_string(),
+                    reason: finding.reason(),
                     obstacle: finding.obstacle(),
                 }))
                 .collect(),

@@ -133,7 +133,7 @@ complete! {
         | Arrangement::ChangeAccess(_),
     Event: Event { at: _, text: _ },
     Explained: Explained { shard: _, rule: _, findings: _ },
-    Finding: Finding { aim: _, state: _, text: _, obstacle: _ },
+    Finding: Finding { aim: _, state: _, text: _, reason: _, obstacle: _ },
     NodeOverview: NodeOverview { member: _, report: _, duty: _, health: _, silent_for: _, replicas: _,
         leaders: _ },
     OperatorOverview: OperatorOverview { shard: _, number: _, aim: _, action: _, reason: _, step: _,

@@ -124,6 +124,7 @@ impl State {
                         None => "in_order".to_owned(),
                     },
                     text: text.to_owned(),
+                    reason: text.trim_start_matches("held: ").to_owned(),
                     obstacle: None,
                 })
                 .to_vec(),

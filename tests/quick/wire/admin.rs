@@ -256,6 +256,7 @@ pub fn explained() -> Explained {
             aim: "repair".to_owned(),
             state: "held".to_owned(),
             text: "held: the keys are sequential".to_owned(),
+            reason: "the keys are sequential".to_owned(),
             obstacle: Some(SplitObstacle::SequentialKeys),
         }],
     }

@@ -100,8 +100,9 @@ pub fn explained_out(explained: Explained) -> v1::ExplainResponse {
     }
 }
 
-fn encode_finding(Finding { aim, state, text, obstacle }: Finding) -> v1::Finding {
-    v1::Finding { aim, text, state, obstacle: obstacle.map_or("", SplitObstacle::as_str).to_owned() }
+fn encode_finding(Finding { aim, state, text, reason, obstacle }: Finding) -> v1::Finding {
+    let obstacle = obstacle.map_or("", SplitObstacle::as_str).to_owned();
+    v1::Finding { aim, text, state, obstacle, reason }
 }
 
 pub fn explained_of(response: v1::ExplainResponse) -> Result<Explained> {
@@ -113,15 +114,23 @@ pub fn explained_of(response: v1::ExplainResponse) -> Result<Explained> {
     })
 }
 
-fn decode_finding(v1::Finding { aim, text, state, obstacle }: v1::Finding) -> Finding {
-    // A leader of 0.10.0 puts the key after these words.
-    if let Some((before, _key)) = text.split_once("one hot key: ") {
-        let text = format!("{before}one hot key has most of the load");
-        return Finding { aim, state, text, obstacle: Some(SplitObstacle::HotKey) };
+fn decode_finding(v1::Finding { aim, text, state, obstacle, reason }: v1::Finding) -> Finding {
+    if reason.is_empty() {
+        return finding_of_last_release(aim, state, text);
     }
 
     let obstacle = SplitObstacle::ALL.into_iter().find(|known| known.as_str() == obstacle);
-    Finding { aim, state, text, obstacle }
+    Finding { aim, state, text, reason, obstacle }
+}
+
+/// A leader of 0.10.0 sends only the text, and puts a hot key into it.
+fn finding_of_last_release(aim: String, state: String, text: String) -> Finding {
+    let Some((before, _key)) = text.split_once("one hot key: ") else {
+        return Finding { aim, state, reason: text.clone(), text, obstacle: None };
+    };
+
+    let text = format!("{before}one hot key has most of the load");
+    Finding { aim, state, reason: text.clone(), text, obstacle: Some(SplitObstacle::HotKey) }
 }
 
 pub fn arrangement_of(request: v1::ArrangeRequest) -> Result<ForCluster<Arrangement>> {
@@ -576,6 +585,7 @@ mod tests {
         let text = "held: one hot key: secret has 5 has 90 % of the load".to_owned();
         let found = decode_finding(v1::Finding { text, ..v1::Finding::default() });
         assert_eq!(found.text, "held: one hot key has most of the load");
+        assert_eq!(found.reason, found.text);
         assert_eq!(found.obstacle, Some(SplitObstacle::HotKey));
     }
 }

@@ -470,6 +470,13 @@ pub enum Finding {
 }
 
 impl Finding {
+    pub fn reason(&self) -> String {
+        match self {
+            Finding::Held(hold) => hold.to_string(),
+            Finding::InOrder | Finding::Planned(..) | Finding::Neighbour(..) => self.to_string(),
+        }
+    }
+
     pub fn obstacle(&self) -> Option<SplitObstacle> {
         match self {
             Finding::Held(Hold::HotKey { .. }) => Some(SplitObstacle::HotKey),

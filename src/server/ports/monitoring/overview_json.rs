@@ -65,7 +65,7 @@ pub fn explanation_json(explained: &Explained) -> Json {
             .map(|found| json!({
                 "aim": found.aim,
                 "state": found.state,
-                "text": found.reason(),
+                "text": found.reason,
             }))
             .collect::<Vec<Json>>(),
     })
@@ -317,6 +317,7 @@ mod tests {
                 aim: "repair".to_owned(),
                 state: "held".to_owned(),
                 text: "held: no node".to_owned(),
+                reason: "no node".to_owned(),
                 obstacle: None,
             }],
         };

@@ -144,7 +144,7 @@ fn advice(
 
     let mut findings = explained.into_iter().flat_map(|explained| &explained.findings);
     let reason = match findings.find(|found| goals.contains(&found.aim.as_str()) && found.state == "held") {
-        Some(found) => text::shown(found.reason().as_bytes()),
+        Some(found) => text::shown(found.reason.as_bytes()),
         None => format!("a split needs {} operations per second", seen.policy.split_operations_min()),
     };
     Some(format!(

@@ -478,6 +478,7 @@ fn more_nodes_are_advised_only_if_they_can_help() {
                 aim: "split by load".to_owned(),
                 state: "held".to_owned(),
                 text: "held: its keys are being sampled".to_owned(),
+                reason: "its keys are being sampled".to_owned(),
                 obstacle,
             };
             round.placed().explained =

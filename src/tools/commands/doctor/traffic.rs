@@ -82,7 +82,7 @@ impl Obstacle {
             SplitObstacle::DistantKeys => {
                 of("too many of its writes would cross a new border", COMMON_PREFIX)
             }
-            SplitObstacle::WholeKeyspace => of(found.reason(), OWN_KEYSPACE),
+            SplitObstacle::WholeKeyspace => of(&found.reason, OWN_KEYSPACE),
         })
     }
 }

@@ -269,6 +269,7 @@ mod tests {
             aim: goal.to_owned(),
             state: state.to_owned(),
             text: text.to_owned(),
+            reason: String::new(),
             obstacle: None,
         };
         let findings = [found("repair", "in_order", "in order"), found("vacate", "held", "held: no node")];
