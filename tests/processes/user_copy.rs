@@ -162,6 +162,11 @@ async fn a_standby_without_users_copies_only_while_it_refuses_strangers() {
     site.start("us1", "--tls-dir ./us/n1").await;
     let run = documented("docs/standby.md").replace("--users", "");
     site.expect(&run, 3, "or add --accept-open").await;
+    let without_tls = format!(
+        "{} 2>&1 | grep 'use --source-tls-dir'",
+        run.trim().replace("--source-tls-dir eu/standby", "")
+    );
+    site.run(&without_tls).await;
 
     site.run("quorate user delete certified --tls-dir us/n1").await;
     let _run = site.spawn(&documented("docs/standby.md").replace("--users", "2> run.log"));

@@ -10,6 +10,7 @@ use quorate_api::error::Error;
 use quorate_api::standby_record::Progress;
 use quorate_api::wire::channel::GrpcChannel;
 use quorate_api::wire::request::Channel;
+use quorate_api::wire::status::REQUIRES_TLS;
 use quorate_api::wire::tls::directory::ClientTls;
 use quorate_api::wire::tls::name::TlsName;
 use quorate_base::types::{ClusterId, Timestamp};
@@ -71,7 +72,19 @@ impl SourceArgs {
             let cluster = Admin::new(sender(None)?).status(None).await?.cluster;
             Ok::<_, Error>((sender(Some(cluster))?, cluster))
         };
-        connected.await.map_err(|error| Failure::from(error).with_context("the source"))
+        connected
+            .await
+            .map_err(|error| Failure::from(with_option_of_source(error)).with_context("the source"))
+    }
+}
+
+/// A node advises `--tls-dir`, but that option is for the standby.
+fn with_option_of_source(error: Error) -> Error {
+    match error {
+        Error::Unauthenticated { reason } if reason.ends_with(REQUIRES_TLS) => {
+            Error::Unauthenticated { reason: reason.replace("--tls-dir", "--source-tls-dir") }
+        }
+        error => error,
     }
 }
 
