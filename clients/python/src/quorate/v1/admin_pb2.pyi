@@ -302,16 +302,18 @@ class ExplainRequest(_message.Message):
     def __init__(self, cluster_id: _Optional[bytes] = ..., shard: _Optional[int] = ...) -> None: ...
 
 class Finding(_message.Message):
-    __slots__ = ("aim", "text", "state", "obstacle")
+    __slots__ = ("aim", "text", "state", "obstacle", "reason")
     AIM_FIELD_NUMBER: _ClassVar[int]
     TEXT_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     OBSTACLE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
     aim: str
     text: str
     state: str
     obstacle: str
-    def __init__(self, aim: _Optional[str] = ..., text: _Optional[str] = ..., state: _Optional[str] = ..., obstacle: _Optional[str] = ...) -> None: ...
+    reason: str
+    def __init__(self, aim: _Optional[str] = ..., text: _Optional[str] = ..., state: _Optional[str] = ..., obstacle: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class ExplainResponse(_message.Message):
     __slots__ = ("shard", "rule", "findings")
