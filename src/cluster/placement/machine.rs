@@ -25,8 +25,7 @@ use crate::placement::state::PlacementState;
 
 const ROW_FORMAT: u8 = 1;
 const STATE_FORMAT: u8 = 4;
-/// As format 4 without the users and roles, which follow the other fields. Written until there are any, because nodes
-/// of an earlier version read only this format.
+/// As format 4 without the users and roles, which follow the other fields.
 const STATE_FORMAT_BEFORE_ACCESS: u8 = 3;
 /// As format 3 without the keyspaces, which are its last field.
 const STATE_FORMAT_BEFORE_KEYSPACES: u8 = 2;
@@ -189,9 +188,6 @@ impl Current {
 }
 
 pub fn encode_state(state: &PlacementState) -> Vec<u8> {
-    if *state.access() == StoredAccess::default() {
-        return value::encode(STATE_FORMAT_BEFORE_ACCESS, state);
-    }
     value::encode(STATE_FORMAT, &(state, state.access()))
 }
 
@@ -532,7 +528,7 @@ mod tests {
         ];
         assert_eq!(decode_state(&example.concat()).unwrap(), state);
         let fields = &example.concat()[1..];
-        assert_eq!(encode_state(&state), [&[3], fields, &[0]].concat());
+        assert_eq!(encode_state(&state), [&[4], fields, &[0], &[0, 0]].concat());
         let layout = Layout::Hash(Buckets { count: 4, parts: 2 });
         let keyspace = Keyspace::new("ks".parse().unwrap(), None, layout).unwrap();
         state.apply(PlacementCommand::CreateKeyspace(keyspace));
@@ -543,7 +539,6 @@ mod tests {
         let before = &fields[..fields.len() - 1];
         let example = [&[3], before, &[5], &keyspaces[..]].concat();
         assert_eq!(decode_state(&example).unwrap(), state);
-        assert_eq!(encode_state(&state), example);
         state.apply(PlacementCommand::SetAccess { expected: 0, table: "ab".into() });
         let example = [&[4], &example[1..], b"\x01\x02ab"].concat();
         assert_eq!(decode_state(&example).unwrap(), state);
