@@ -131,6 +131,10 @@ async fn certificates_of_users_that_are_not_restored_are_refused() {
         site.expect("quorate restore backups --users --again --tls-dir us/n1", 1, "user tenant is skipped");
     with_intruders(&site, &["tenant", "reader", "former"], restore).await;
     site.expect("quorate get secret --tls-dir certs/stranger", 0, "3").await;
+
+    site.run("quorate user delete certified --tls-dir us/n1").await;
+    site.expect("quorate restore backups --only-users --again --tls-dir us/n1", 1, "this one refuses them")
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -15,6 +15,9 @@ use crate::commands::copies::open_target;
 use crate::user_copy::driver;
 use crate::user_copy::outcome::{Mode, Outcome};
 
+const CERTIFIED_IS_REFUSED: &str = "the cluster of the backup accepted certificates without a user, but this one refuses them; \
+     create their users, or run `quorate user create certified`";
+
 /// The users and roles of a backup.
 pub(super) struct BackupUsers {
     backup: String,
@@ -53,7 +56,10 @@ impl BackupUsers {
         driver::copy(&self.table, admin, Mode::Restore, async || Ok(())).await.map_err(unfinished)?;
         driver::wait_until_in_force(admin).await.map_err(unfinished)?;
 
-        let problems = outcome.problems();
+        let mut problems = outcome.problems();
+        if self.table.accepts_certified && !open_target::is_open(admin, context).await.map_err(unfinished)? {
+            problems.push(CERTIFIED_IS_REFUSED.to_owned());
+        }
         problems.iter().for_each(|problem| context.note(&format!("warning: {problem}")));
         print_text(&summary(&outcome), context)?;
 
