@@ -17,7 +17,7 @@ use quorate::error::Error;
 use quorate::node::replicas::replica::Replica;
 use quorate::types::overview::Arrangement;
 use quorate::types::request::{Condition, Mutation, Operation, ReadKind, Requirement};
-use quorate::types::transaction::{Attempt, Part, Prepare, Step, StepOutcome};
+use quorate::types::transaction::{Attempt, Commit, Elsewhere, Part, Prepare, Step, StepOutcome};
 use quorate::types::{Key, KeyRange, NodeId, RequestId, ShardId, Timestamp};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -263,6 +263,30 @@ fn writes_to_several_shards_work_while_the_clock_of_a_leader_is_an_hour_wrong_an
                 sleep(Duration::from_secs(1)).await;
             }
         }
+    });
+}
+
+/// A coordinator lets such an id pass if its node has just started with a wrong clock.
+#[test]
+fn a_commit_whose_id_is_an_hour_ahead_does_not_move_the_shard_ahead() {
+    simulated(async |cluster| {
+        let clock = three_shards(cluster).await;
+        let leader = leader_of(cluster, "a").1;
+        let shard = leader.reader().descriptor();
+        let put = Mutation::Put { key: "a".into(), value: "early".into() };
+        let commit = Commit {
+            attempt: Attempt { shard: shard.id, term: leader.group().leading().unwrap(), number: 1 },
+            bounds: shard.epoch.bounds,
+            request: RequestId::new(clock.wall_ms() + 3_600_000, Randomness.bytes()),
+            part: Part { conditions: Vec::new(), operations: vec![put] },
+            elsewhere: Elsewhere::Prepared { above: Timestamp::ZERO, deleted: 0, changed: Vec::new() },
+        };
+
+        let outcome = leader.step(Step::Commit(commit)).await;
+        assert!(matches!(outcome, Err(Error::ClockAhead { .. })), "{outcome:?}");
+
+        count(&kv(cluster, &clock), &[], KEYS).await;
+        assert!(leader.reader().last_timestamp().wall_ms().abs_diff(clock.wall_ms()) < 1_000);
     });
 }
 

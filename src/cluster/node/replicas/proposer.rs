@@ -598,7 +598,8 @@ impl Proposer {
     }
 
     /// Proposes one entry with these steps. `None`: all have their answers already.
-    async fn propose_steps(&mut self, mut batch: Vec<PendingChange>) -> Option<Answering> {
+    async fn propose_steps(&mut self, batch: Vec<PendingChange>) -> Option<Answering> {
+        let mut batch = self.refuse_early_commits(batch);
         let row = self.reader.row();
         let is_too_late = |pending: &mut PendingChange| {
             pending.decided_request().is_some_and(|request| is_before(request, row.beginning()))
@@ -623,6 +624,23 @@ impl Proposer {
         metrics::entry_proposed(steps.len());
         let applied = self.propose_command(planned, Body::Steps(steps), Timestamp::ZERO).await;
         Some(applied.map(|answer| finish_steps(callers, answer)).boxed())
+    }
+
+    /// Returns the other steps. A commit moves the shard to the time in its request id, and its coordinator may have compared that
+    /// with a wrong clock: the node had just started, and had not measured it yet.
+    fn refuse_early_commits(&self, batch: Vec<PendingChange>) -> Vec<PendingChange> {
+        let now = self.now_ms();
+        let accepted = |pending: PendingChange| {
+            let due = pending.decided_request().map_or(0, |request| request.wall_ms());
+            match self.check_accepts(due, now) {
+                Ok(()) => Some(pending),
+                Err(refusal) => {
+                    pending.refuse(refusal);
+                    None
+                }
+            }
+        };
+        batch.into_iter().filter_map(accepted).collect()
     }
 
     /// A change gets its own entry, after all earlier proposals.
