@@ -82,6 +82,8 @@ func TestWatchNoticesThatAnotherClusterHasItsEndpoint(t *testing.T) {
 
 	lost.stop()
 	defer startCluster(t.TempDir(), host, 1, "").stop()
+	// A write could still be sent on the lost connection, and would then not be repeated in another cluster.
+	is(t, errorOf(db.Get(t.Context(), "lost")), ErrNotFound)
 	must(db.Put(t.Context(), "restored", nil))
 	equal(t, nextChange(current).Kind, EventReset)
 	for event, err := range fromNow.Events() {
