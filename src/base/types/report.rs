@@ -49,7 +49,7 @@ pub struct NodeReport {
 }
 
 /// The feature level of this program.
-pub const FEATURE_LEVEL: u32 = 11;
+pub const FEATURE_LEVEL: u32 = 12;
 /// The lowest feature level of a node that works in one cluster with this program.
 pub const FEATURE_LEVEL_MIN: u32 = 10;
 /// The first release with [`FEATURE_LEVEL_MIN`].
@@ -60,6 +60,8 @@ pub const SCAN_MOMENT_FEATURE_LEVEL: u32 = 11;
 pub const CLOSURE_FEATURE_LEVEL: u32 = 11;
 /// The first feature level at which a cluster with users refuses certificates without a user.
 pub const CLOSED_ACCESS_FEATURE_LEVEL: u32 = 11;
+/// The first feature level after that of 0.11.0. Calls and entries of the log that this release does not know need it.
+pub const AFTER_0_11_FEATURE_LEVEL: u32 = 12;
 
 /// The state of a shard, as reported by its leader.
 #[derive(Debug, Clone, PartialEq, Eq)]

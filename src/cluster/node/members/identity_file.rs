@@ -20,8 +20,8 @@ use crate::node::members::starts::Start;
 /// have users. An earlier version would ignore both. 5: the engine keeps ended versions in the files of its buffer.
 /// 6: a version can have a time to live. 7: an intent can keep the history of its shard. 8: the engine can be fjall, and a
 /// row can have holds. 9: a shard can have range intents. 10: a group can have read replicas. 11: the log can mark a
-/// replica that has lost entries.
-pub const FORMAT: u32 = 11;
+/// replica that has lost entries. 12: logs can have the entries of feature level 12.
+pub const FORMAT: u32 = 12;
 /// The oldest format that this version reads. A start changes it to the present one.
 pub const FORMAT_READ_MIN: u32 = 3;
 

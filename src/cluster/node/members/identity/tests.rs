@@ -155,7 +155,7 @@ fn an_example_of_format_three_is_read_and_gets_the_present_format() {
     let dir = tempfile::tempdir().unwrap();
     let directory = example(dir.path(), 3, "8b722e62").unwrap();
     let written = fs::read_to_string(dir.path().join(IDENTITY)).unwrap();
-    assert!(written.starts_with("quorate identity format 11 "), "{written}");
+    assert!(written.starts_with("quorate identity format 12 "), "{written}");
     assert_eq!(directory.incarnation().to_string(), "000102030405060708090a0b0c0d0e0f");
     assert_eq!(directory.formed().unwrap().initial_nodes.len(), 1);
 }
