@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use tempfile::TempDir;
 
-const SYNC: [&str; 6] = ["--key", "p/{sku}", "--value", "price", "--sync", "p/"];
+const SYNC: [&str; 8] = ["--key", "p/{sku}", "--value", "price", "--sync", "p/", "--delete-at-most", "10%"];
 
 /// A file whose name needs quotes.
 struct InputFile(TempDir);
@@ -188,41 +188,74 @@ async fn a_sync_writes_only_the_differences_and_its_undo_restores_them() {
 }
 
 #[tokio::test]
-async fn a_sync_of_input_that_may_be_cut_off_changes_nothing_without_yes() {
-    let in_last_cell = table(10..39).trim_end_matches("0\n").to_owned();
-    for (content, is_pipe, reason) in [
-        (table(10..36), false, "lacks 4 of 30 keys, which is more than a tenth"),
-        (String::new(), false, "lacks 30 of 30 keys"),
-        (table(10..39), true, "a pipe"),
-        (in_last_cell, false, "its last row has no line end"),
+async fn a_sync_that_would_delete_more_than_its_limit_writes_nothing() {
+    for (content, options, reason) in [
+        (table(11..41), &SYNC[..6], "lacks 1 of 30 keys, and deletions need --delete-at-most"),
+        (table(14..41), &SYNC[..], "lacks 4 of 30 keys, which is more than the limit of 10%"),
     ] {
         let (cluster, file) = (catalog(), InputFile::new(&content));
-        let words = ["import".to_owned(), if is_pipe { "-".to_owned() } else { file.path() }];
-        let refused = run_words(&cluster, &words, &SYNC, &content).await;
+        let refused = file.import(&cluster, options).await;
         assert!(refused.code == 3 && refused.err.contains(reason), "{}", refused.err);
         assert_eq!(texts(&cluster), texts(&catalog()));
 
-        let result =
-            run_words(&cluster, &printed_command(&refused.err, "to delete these").unwrap(), &[], &content)
-                .await;
-        assert_eq!(texts(&cluster).len(), content.lines().count().max(1), "{result:?}");
+        let advised = printed_command(&refused.err, "to delete these").unwrap();
+        let result = run_words(&cluster, &advised, &[], "").await;
+        assert_eq!(texts(&cluster).len(), content.lines().count(), "{result:?}");
     }
 }
 
 #[tokio::test]
-async fn a_sync_doubts_a_cut_in_an_ignored_column_and_a_short_prefix() {
-    let cluster = catalog();
-    cluster.store("prices", "stay");
-    let before = texts(&cluster);
+async fn a_sync_asks_at_a_terminal_before_it_deletes() {
+    let (cluster, file) = (catalog(), InputFile::new(&table(11..40)));
+    for (answer, keys_left) in [("\n", 31), ("y\n", 30)] {
+        let words = ["quorate", "--endpoints", "n1:7400", "import", &file.path()];
+        let cli = cli::parse(words.iter().chain(&SYNC[..6]).map(Into::into).collect()).unwrap();
+        let (nodes, err) = (cluster.clone(), Shared::default());
+        let channel = move || Arc::new(nodes.clone()) as _;
+        let mut environment =
+            Environment::new(channel, ids, answer.as_bytes(), Shared::default(), err.clone());
+        environment.stdin_is_terminal = true;
 
-    let with_notes = table(10..39).replace('\n', ",note\n");
-    for (content, prefix, reason) in [
-        (with_notes.trim_end_matches("te\n"), "p/", "its last row has no line end"),
-        (&table(10..40), "p", "not all of them begin like --key"),
+        let is_done = cli::run(cli, environment).await.is_ok();
+        assert!(
+            err.text().contains("would delete p/10\nthe input lacks 1 of 30 keys. Delete"),
+            "{}",
+            err.text()
+        );
+        assert_eq!((is_done, texts(&cluster).len()), (keys_left == 30, keys_left));
+    }
+}
+
+#[tokio::test]
+async fn no_limit_lets_a_sync_take_empty_input_or_a_row_that_is_cut_off() {
+    let cluster = catalog();
+    let words = [&["import", "-"], &SYNC[..7], &["100%"]].concat();
+    for (content, reason) in [
+        ("", "the input has no record"),
+        ("[]", "the input has no record"),
+        ("sku,price\n,\n", "the input has no record"),
+        (table(10..39).trim_end_matches("0\n"), "its last row has no line end"),
     ] {
-        let refused = InputFile::new(content).import(&cluster, &[&SYNC[..5], &[prefix]].concat()).await;
+        let refused = run_with_stdin(&cluster, &words, content.as_bytes()).await;
         assert!(refused.code == 3 && refused.err.contains(reason), "{}", refused.err);
+        assert_eq!(texts(&cluster), texts(&catalog()));
+    }
+}
+
+#[tokio::test]
+async fn a_sync_with_a_short_prefix_names_the_keys_of_other_programs_and_keeps_them() {
+    let records: String = (11..40).map(|sku| format!("{{\"key\":\"p/{sku}\",\"value\":\"10\"}}\n")).collect();
+    for (content, format) in [(table(11..40), &SYNC[..4]), (records, &[])] {
+        let (cluster, file) = (catalog(), InputFile::new(&content));
+        cluster.store("prices", "stay");
+        let before = texts(&cluster);
+
+        let refused = file.import(&cluster, &[format, &["--sync", "p"], &SYNC[6..]].concat()).await;
+        assert!(refused.code == 3 && refused.err.starts_with("would delete prices\n"), "{}", refused.err);
         assert_eq!(texts(&cluster), before);
+
+        run_words(&cluster, &printed_command(&refused.err, "a longer one").unwrap(), &[], "").await;
+        assert_eq!(texts(&cluster), Vec::from_iter(before.into_iter().filter(|text| text != "p/10 10")));
     }
 }
 
@@ -236,8 +269,7 @@ async fn a_sync_that_fails_deletes_nothing() {
         (table(11..40), &["--key", "p/{sku}", "--sync", "p/", "--from-line", "3"], "--from-line"),
     ] {
         let refused =
-            run_with_stdin(&cluster, &[&["import", "-", "--yes"], options].concat(), content.as_bytes())
-                .await;
+            run_with_stdin(&cluster, &[&["import", "-"], options].concat(), content.as_bytes()).await;
         assert!(refused.code == 3 && refused.err.contains(reason), "{}", refused.err);
     }
 
@@ -264,8 +296,7 @@ impl Read for InputBesideClient {
 async fn a_sync_and_its_undo_keep_what_a_client_has_written_since_the_start() {
     let (cluster, rows, out) = (catalog(), table(12..40), Shared::default());
     let input = InputBesideClient(Some(cluster.clone())).chain(Cursor::new(rows.clone()));
-    let (code, err) =
-        run_with(&cluster, &[&["import", "-", "--yes"], &SYNC[..]].concat(), input, out.clone()).await;
+    let (code, err) = run_with(&cluster, &[&["import", "-"], &SYNC[..]].concat(), input, out.clone()).await;
     let expected = "skip p/20\nskip p/10\nskip p/new\nsynchronized: 0 new, 0 changed, 27 equal, 1 deleted\n";
     assert_eq!((code, out.text().as_str()), (1, expected), "{err}");
 
@@ -285,10 +316,10 @@ async fn a_sync_in_a_hash_keyspace_needs_its_name_and_keeps_other_prefixes() {
     }
     let (before, file) = (values(&cluster), InputFile::new(&table(2..4)));
 
-    let refused = file.import(&cluster, &["--key", "shop/p/{sku}", "--sync", "shop/", "--yes"]).await;
+    let refused = file.import(&cluster, &["--key", "shop/p/{sku}", "--sync", "shop/"]).await;
     assert!(refused.code == 3 && refused.err.contains("use --keyspace shop"), "{}", refused.err);
 
-    let result = file.import(&cluster, &[&SYNC[..], &["--keyspace", "shop", "--yes"]].concat()).await;
+    let result = file.import(&cluster, &[&SYNC[..7], &["1", "--keyspace", "shop"]].concat()).await;
     assert_eq!(result.out(), "synchronized: 1 new, 0 changed, 1 equal, 1 deleted\n", "{}", result.err);
     run_words(&cluster, &printed_command(&result.err, "to undo").unwrap(), &["--yes"], "").await;
     assert_eq!(values(&cluster), before);

@@ -12,6 +12,7 @@ use crate::commands::common::context::Context;
 use crate::commands::common::text;
 use crate::commands::copies::reading::advice::Advisor;
 use crate::commands::copies::reading::format::FormatArgs;
+use crate::commands::import::deletions::DeletionLimit;
 
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "\
@@ -20,9 +21,10 @@ The header of a table is the first line with the named columns, in any letter ca
 If rows share a key, the last one is stored. A file is UTF-8 or UTF-16, and is checked first.
 
 --sync reads and compares the whole input before it writes, with a temporary file in TMPDIR. It
-deletes last. Deletions need --yes after a pipe, above a tenth of the keys, if the last row may be cut
-off, and for keys that do not begin like --key. A key that a client changes meanwhile is skipped and
-named, and the exit code is 1. It tries each request for at least a minute, and takes no --rate.
+deletes last, and only with --delete-at-most or after a question at a terminal. It refuses input
+without a record, and deletions of keys that show a prefix that is too short. A key that a client
+changes meanwhile is skipped and named, and the exit code is 1. It tries each request for at least a
+minute, and takes no --rate.
 
 Without --key, the file is JSON Lines, with one object on each line:
   {\"key\": TEXT, \"value\": TEXT}
@@ -44,7 +46,7 @@ Standard error has the command that undoes the import; with -o json, it is the f
 command needs the same input, and keeps what clients have written since.
 
 Example:
-  quorate import products.csv --key 'product/{sku}' --sync product/
+  quorate import products.csv --key 'product/{sku}' --sync product/ --delete-at-most 2%
   quorate import prices.tsv --key 'price/{shop}/{sku}' --value price
   quorate import users.jsonl --dry-run
   quorate import users.jsonl
@@ -59,9 +61,9 @@ pub struct ImportArgs {
     /// Make the keys with this prefix equal to the file: write only those that differ, and delete the others
     #[arg(long, value_name = "PREFIX", conflicts_with_all = ["from_line", "in_flight", "rate"])]
     pub(super) sync: Option<String>,
-    /// Let --sync delete keys although that may be a mistake
-    #[arg(long, short, requires = "sync")]
-    pub(super) yes: bool,
+    /// Let --sync delete up to N keys, or N% of those with the prefix. If the input lacks more, nothing is written
+    #[arg(long, value_name = "N", requires = "sync")]
+    pub(super) delete_at_most: Option<DeletionLimit>,
     /// Store the records in this keyspace
     #[arg(long, value_name = "NAME")]
     pub(super) keyspace: Option<KeyspaceName>,
@@ -91,6 +93,7 @@ impl ImportArgs {
         let flags = [
             ("keyspace", self.keyspace.as_ref().map(KeyspaceName::to_string)),
             ("sync", self.sync.clone()),
+            ("delete-at-most", self.delete_at_most.map(|limit| limit.to_string())),
             ("rate", self.rate.map(|rate| rate.to_string())),
         ];
         let flags = flags.into_iter().filter_map(|(name, value)| Some((name, value?)));
@@ -101,7 +104,6 @@ impl ImportArgs {
             (self.without_etcd, " --without-etcd"),
             (true, self.format.switches()),
             (self.dry_run, " --dry-run"),
-            (self.yes, " --yes"),
         ];
         let switches: String =
             switches.into_iter().filter_map(|(is_given, switch)| is_given.then_some(switch)).collect();

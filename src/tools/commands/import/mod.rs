@@ -3,6 +3,7 @@
 //! A regular file is checked completely before the first write. Standard input is checked while it is stored, so records before
 //! an invalid line are stored, except with `--sync`.
 
+mod deletions;
 mod args;
 mod source;
 mod tally;

@@ -1,4 +1,4 @@
-//! What `import --sync` has seen in its comparison, and whether its deletions then need `--yes`. Pure.
+//! What `import --sync` has seen in its comparison, and whether it may then delete. Pure.
 
 use serde_json::{Value as Json, json};
 
@@ -7,16 +7,26 @@ use quorate_base::types::request::KeyVersion;
 
 use crate::commands::common::render::counted;
 use crate::commands::copies::reading::items::Ending;
+use crate::commands::import::deletions::{DeletionLimit, OwnKeys};
 use crate::revert::Counts;
 
-/// Deleting more than this part (1/n) of the keys needs `--yes`.
-const DELETED_PART: u64 = 10;
+/// Why the deletions of a reload may be a mistake.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Doubt {
+    /// Some of the keys are not among [`OwnKeys`].
+    ShortPrefix,
+    /// The missing rows may have followed the last one, which would be stored incompletely.
+    CutOff,
+    NoLimit,
+    AboveLimit(DeletionLimit),
+}
 
 #[derive(Debug)]
 pub(super) struct Survey {
     pub(super) is_pipe: bool,
-    /// A key to delete cannot be from an earlier import with this template.
-    pub(super) has_foreign_deletion: bool,
+    pub(super) own_keys: OwnKeys,
+    /// The first key to delete that is not among them, as the user would name it.
+    pub(super) foreign_key: Option<Key>,
     rows: u64,
     last_key: Option<Key>,
     ending: Ending,
@@ -28,10 +38,17 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    pub(super) fn new(is_pipe: bool, rows: u64, last_key: Option<Key>, ending: Ending) -> Survey {
+    pub(super) fn new(
+        is_pipe: bool,
+        rows: u64,
+        last_key: Option<Key>,
+        ending: Ending,
+        own_keys: OwnKeys,
+    ) -> Survey {
         Survey {
             is_pipe,
-            has_foreign_deletion: false,
+            own_keys,
+            foreign_key: None,
             rows,
             last_key,
             ending,
@@ -64,22 +81,26 @@ impl Survey {
         self.last_key.as_ref().filter(|_| self.ending == Ending::InStoredCell && self.is_last_changed)
     }
 
-    /// Why these deletions may be a mistake.
-    pub(super) fn doubt(&self, deleted: u64) -> Option<String> {
-        let cause = if deleted == 0 {
+    pub(super) fn doubt(&self, deleted: u64, limit: Option<DeletionLimit>) -> Option<Doubt> {
+        if deleted == 0 {
             return None;
-        } else if deleted * DELETED_PART > self.present {
-            "which is more than a tenth"
-        } else if self.has_foreign_deletion {
-            "and not all of them begin like --key, so the prefix of --sync may be too short"
-        } else if self.is_pipe {
-            "and a pipe does not show whether its writer has failed"
-        } else if self.maybe_cut_key().is_some() || self.ending == Ending::InIgnoredCell {
-            "and its last row has no line end, as if it were cut off"
-        } else {
-            return None;
-        };
-        Some(format!("the input lacks {deleted} of {}, {cause}", counted(self.present, "key")))
+        }
+        if self.foreign_key.is_some() {
+            return Some(Doubt::ShortPrefix);
+        }
+        if self.maybe_cut_key().is_some() {
+            return Some(Doubt::CutOff);
+        }
+        match limit {
+            None => Some(Doubt::NoLimit),
+            Some(limit) if limit.allows(deleted, self.present) => None,
+            Some(limit) => Some(Doubt::AboveLimit(limit)),
+        }
+    }
+
+    /// The cause of the deletions, for a message.
+    pub(super) fn lack(&self, deleted: u64) -> String {
+        format!("the input lacks {deleted} of {}", counted(self.present, "key"))
     }
 
     pub(super) fn object(&self, Counts { created, updated, deleted }: Counts, equal: u64) -> Json {

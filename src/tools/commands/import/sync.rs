@@ -2,6 +2,9 @@
 //!
 //! It sorts the whole input and compares it with the cluster before its first write. Then it writes as a revert does, so a key
 //! that a client has changed since the start stays as it is. Deletions come last.
+//!
+//! Nothing shows that a file is cut off at a line end, or that the writer of a pipe has failed. So each deletion needs a limit or
+//! an answer, and a reload that may not delete writes nothing.
 
 use std::cell::RefCell;
 
@@ -21,8 +24,9 @@ use crate::commands::common::render::counted;
 use crate::commands::common::text;
 use crate::commands::copies::backup_common::with_ticks;
 use crate::commands::import::args::ImportArgs;
+use crate::commands::import::deletions::{DeletionLimit, OwnKeys};
 use crate::commands::import::source::{Input, Records};
-use crate::commands::import::survey::Survey;
+use crate::commands::import::survey::{Doubt, Survey};
 use crate::commands::import::tally::repeated_rows;
 use crate::commands::past::revert::keyspaces;
 use crate::commands::past::revert_report::{Report, Totals};
@@ -34,6 +38,8 @@ use crate::revert::{
 
 /// The keys to delete that a refusal or a dry run names.
 const NAMED_MAX: u64 = 10;
+const NO_RECORD: &str = "the input has no record, so the program that writes it may have failed; nothing was changed; to \
+     delete all keys, use `quorate delete --prefix`";
 const PASSES: [Pass; 2] = [|it| it.action() != Action::Delete, |it| it.action() == Action::Delete];
 
 pub(super) struct Reload<'a> {
@@ -51,6 +57,8 @@ struct SortedInput {
     sorter: Sorter,
     rows: u64,
     last_key: Option<Key>,
+    /// The beginning of all keys, as the user would name them. `None` without a record.
+    common: Option<Key>,
 }
 
 impl<'a> Reload<'a> {
@@ -83,25 +91,68 @@ impl<'a> Reload<'a> {
             self.context.note(&format!("warning: the last row has no line end, so {key} may be cut off"));
         }
 
-        let doubt = survey.doubt(plan.counts().deleted).filter(|_| !self.args.yes);
+        let deleted = plan.counts().deleted;
+        let doubt = survey.doubt(deleted, self.args.delete_at_most);
         if self.args.dry_run || doubt.is_some() {
-            self.name_deletions(&mut plan)?;
+            self.name_deletions(&mut plan, &survey)?;
         }
         if self.args.dry_run {
             if let Some(doubt) = doubt {
-                self.context.note(&format!("the import would need --yes: {doubt}"));
+                self.context
+                    .note(&format!("a script would stop here: {}", self.refusal(doubt, deleted, &survey)));
             }
             return self.print_preview(plan.counts(), &survey);
         }
         if let Some(doubt) = doubt {
-            let command = ImportArgs { yes: true, ..self.args.clone() }.command(&[], self.context);
-            return Err(Failure::bad_input(format!(
-                "{doubt}; nothing was changed; to delete these keys: {command}"
-            )));
+            self.ask(doubt, deleted, &survey).await?;
         }
 
         check_writes(&mut plan, &writer, self.context).await.map_err(Failure::without_effect)?;
         self.carry_out(plan, &writer, &report, &survey).await
+    }
+
+    /// Succeeds only if the user confirms the deletions at a terminal.
+    async fn ask(&self, doubt: Doubt, deleted: u64, survey: &Survey) -> Result<(), Failure> {
+        let environment = &self.context.environment;
+        let has_terminal = environment.stdin_is_terminal && self.args.file != "-";
+        if !has_terminal || doubt == Doubt::ShortPrefix || self.args.delete_at_most.is_some() {
+            return Err(Failure::bad_input(self.refusal(doubt, deleted, survey)));
+        }
+
+        if environment.confirm(&format!("{}. Delete them?", survey.lack(deleted))).await? {
+            Ok(())
+        } else {
+            Err(Failure::error("not confirmed; nothing was changed"))
+        }
+    }
+
+    fn refusal(&self, doubt: Doubt, deleted: u64, survey: &Survey) -> String {
+        let lack = survey.lack(deleted);
+        let mut advised = self.args.clone();
+        let cause = match doubt {
+            Doubt::CutOff => {
+                return format!(
+                    "{lack}, and its last row has no line end, as if it were cut off; nothing was changed; if the input \
+                     is complete, add a line end to it"
+                );
+            }
+            Doubt::ShortPrefix => {
+                advised.sync = Some(survey.own_keys.better_prefix.clone());
+                return format!(
+                    "--sync would delete {}, but all keys of the input begin with {}, so the prefix may be too short; \
+                     nothing was changed; to use a longer one: {}",
+                    text::shown(survey.foreign_key.as_deref().unwrap_or_default()),
+                    text::shown(&survey.own_keys.beginning),
+                    advised.command(&[], self.context)
+                );
+            }
+            Doubt::NoLimit => "and deletions need --delete-at-most".to_owned(),
+            Doubt::AboveLimit(limit) => format!("which is more than the limit of {limit}"),
+        };
+
+        advised.delete_at_most = Some(DeletionLimit::Keys(deleted));
+        let command = advised.command(&[], self.context);
+        format!("{lack}, {cause}; nothing was changed; to delete these keys: {command}")
     }
 
     async fn prepare(&self, input: Input<'_>) -> Result<(Comparison, Survey, Writer), Failure> {
@@ -111,10 +162,14 @@ impl<'a> Reload<'a> {
         progress.clear();
         let sorted = sorted?;
         let ending = reader.ending().await?;
+        let Some(common) = &sorted.common else {
+            return Err(Failure::bad_input(NO_RECORD));
+        };
+        let own_keys = OwnKeys::new(self.prefix, self.args.format.key_beginning(), common);
 
         let now = self.kv.now(self.selection.stored.clone()).await?;
         let writer = Writer::new(self.kv.clone(), self.context.admin()?, now, Some(self.began));
-        let mut survey = Survey::new(is_pipe, sorted.rows, sorted.last_key, ending);
+        let mut survey = Survey::new(is_pipe, sorted.rows, sorted.last_key, ending, own_keys);
         let comparison = self.compare(sorted.sorter, &mut survey, now).await?;
         Ok((comparison, survey, writer))
     }
@@ -122,6 +177,7 @@ impl<'a> Reload<'a> {
     async fn sort(&self, mut records: Records, progress: &mut Progress<'_>) -> Result<SortedInput, Failure> {
         let mut sorter = Sorter::new(temporary_directory());
         let mut last_key = None;
+        let mut common: Option<Key> = None;
         let parts = self.selection.parts();
         while let Some(item) = records.recv().await {
             let record =
@@ -135,11 +191,15 @@ impl<'a> Reload<'a> {
                 )));
             }
 
+            let key = self.selection.user_key(&record.key);
+            let common = common.get_or_insert_with(|| key.clone());
+            common.truncate(common.iter().zip(&key).take_while(|(one, other)| one == other).count());
+
             last_key = Some(record.key.clone());
             sorter.add(record.key, record.value, record.ttl)?;
             progress.advance(1, item.bytes);
         }
-        Ok(SortedInput { sorter, rows: progress.records(), last_key })
+        Ok(SortedInput { sorter, rows: progress.records(), last_key, common })
     }
 
     async fn compare(
@@ -157,12 +217,12 @@ impl<'a> Reload<'a> {
         let present = stream::iter(self.selection.parts()).flat_map(|part| state_at(&self.kv, part, now));
         let wanted = stream::iter(input.into_sorted()?).map_ok(|record| vec![record]);
 
-        let beginning = self.args.format.key_beginning().as_bytes();
         let difference = |wanted: Option<KeyVersion>, present: Option<KeyVersion>| {
             survey.add(wanted.as_ref(), present.as_ref());
             let difference = sync_difference(wanted, present);
-            if let Difference::Replace(planned) = &difference {
-                survey.has_foreign_deletion |= !self.selection.user_key(planned.key()).starts_with(beginning);
+            if let (Difference::Replace(planned), None) = (&difference, &survey.foreign_key) {
+                let key = self.selection.user_key(planned.key());
+                survey.foreign_key = Some(key).filter(|key| !survey.own_keys.contains(key));
             }
             difference
         };
@@ -177,15 +237,18 @@ impl<'a> Reload<'a> {
         comparison
     }
 
-    fn name_deletions(&self, plan: &mut Plan) -> Result<(), Failure> {
+    /// If there are keys of another program among them, names only those.
+    fn name_deletions(&self, plan: &mut Plan, survey: &Survey) -> Result<(), Failure> {
+        let is_named = |key: &Key| survey.foreign_key.is_none() || !survey.own_keys.contains(key);
         let mut left = plan.counts().deleted.min(NAMED_MAX) as usize;
         let mut batches = plan.batches()?;
         while left > 0
             && let Some(batch) = batches.next()
         {
-            for deletion in batch?.iter().filter(|it| it.action() == Action::Delete).take(left) {
-                self.context
-                    .note(&format!("would delete {}", text::shown(&self.selection.user_key(deletion.key()))));
+            let batch = batch?;
+            let deletions = batch.iter().filter(|it| it.action() == Action::Delete);
+            for key in deletions.map(|it| self.selection.user_key(it.key())).filter(is_named).take(left) {
+                self.context.note(&format!("would delete {}", text::shown(&key)));
                 left -= 1;
             }
         }
