@@ -56,6 +56,7 @@ async fn rows_become_objects_or_one_of_their_columns() {
     let object = r#"{"SKU": "007", "price": 1.10}"#;
     for (content, options, expected) in [
         ("SKU;price\n007;1.10\n", &[][..], r#"p/007 {"SKU":"007","price":"1.10"}"#),
+        ("\"\",\"sku\"\n\"1\",\"007\"\n", &[], r#"p/007 {"sku":"007"}"#),
         ("SKU\tprice\n007\t1.10\n", &["--value", "Price"], "p/007 1.10"),
         (object, &[], &format!("p/007 {object}")),
         (&format!("[{object}]"), &["--value", "price"], "p/007 1.10"),
@@ -78,6 +79,29 @@ async fn the_last_row_of_a_key_wins_and_the_others_are_counted() {
         assert!(result.out().contains("; 2 rows have the key of an earlier one"), "{result:?}");
     }
     assert_eq!(texts(&cluster), ["p/a 4", "p/b 2"]);
+}
+
+#[tokio::test]
+async fn each_result_says_how_the_table_was_read() {
+    let (cluster, file) = (Cluster::new(), InputFile::new("Prices\nsku,price\na,1\n"));
+    for more in [&["--dry-run"][..], &[], &SYNC[4..]] {
+        let result = file.import(&cluster, &[&SYNC[..4], more].concat()).await;
+        assert!(result.out().contains("; header in line 2 with 2 columns, 1 line skipped"), "{result:?}");
+
+        let result = file.import(&cluster, &[&SYNC[..4], more, &["-o", "json"]].concat()).await;
+        assert_eq!(result.json()["table"]["header_line"], 2);
+    }
+}
+
+#[tokio::test]
+async fn a_pipe_stores_no_line_between_a_title_and_the_header() {
+    let (cluster, text) = (Cluster::new(), "SKU,all\nDate,today\nsku,price\na,1\n");
+    let words = ["import", "-", "--key", "p/{sku}"];
+    let refused = run_with_stdin(&cluster, &words, text.as_bytes()).await;
+    assert!(refused.code == 3 && refused.err.contains("--header-line 3"), "{}", refused.err);
+
+    run_with_stdin(&cluster, &[&words[..], &["--header-line", "3"]].concat(), text.as_bytes()).await;
+    assert_eq!(texts(&cluster), [r#"p/a {"sku":"a","price":"1"}"#]);
 }
 
 #[tokio::test]
@@ -297,8 +321,8 @@ async fn a_sync_and_its_undo_keep_what_a_client_has_written_since_the_start() {
     let (cluster, rows, out) = (catalog(), table(12..40), Shared::default());
     let input = InputBesideClient(Some(cluster.clone())).chain(Cursor::new(rows.clone()));
     let (code, err) = run_with(&cluster, &[&["import", "-"], &SYNC[..]].concat(), input, out.clone()).await;
-    let expected = "skip p/20\nskip p/10\nskip p/new\nsynchronized: 0 new, 0 changed, 27 equal, 1 deleted\n";
-    assert_eq!((code, out.text().as_str()), (1, expected), "{err}");
+    let expected = "skip p/20\nskip p/10\nskip p/new\nsynchronized: 0 new, 0 changed, 27 equal, 1 deleted;";
+    assert!(code == 1 && out.text().starts_with(expected), "{}{err}", out.text());
 
     run_command(&cluster, &["delete", "p/new"]).await;
     run_words(&cluster, &printed_command(&err, "to undo").unwrap(), &["--yes"], &rows).await;
@@ -320,7 +344,7 @@ async fn a_sync_in_a_hash_keyspace_needs_its_name_and_keeps_other_prefixes() {
     assert!(refused.code == 3 && refused.err.contains("use --keyspace shop"), "{}", refused.err);
 
     let result = file.import(&cluster, &[&SYNC[..7], &["1", "--keyspace", "shop"]].concat()).await;
-    assert_eq!(result.out(), "synchronized: 1 new, 0 changed, 1 equal, 1 deleted\n", "{}", result.err);
+    assert!(result.out().starts_with("synchronized: 1 new, 0 changed, 1 equal, 1 deleted;"), "{result:?}");
     run_words(&cluster, &printed_command(&result.err, "to undo").unwrap(), &["--yes"], "").await;
     assert_eq!(values(&cluster), before);
 }

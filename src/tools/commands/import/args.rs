@@ -18,7 +18,8 @@ use crate::commands::import::deletions::DeletionLimit;
 #[command(after_help = "\
 With --key, the file is a table with commas, semicolons or tabs, or has JSON objects with any members.
 The header of a table is the first line with the named columns, in any letter case. Cells stay text.
-If rows share a key, the last one is stored. A file is UTF-8 or UTF-16, and is checked first.
+If rows share a key, the last one is stored. A file is UTF-8 or UTF-16, and is checked first. The
+result says how a table was read; with -o json, in the field table.
 
 --sync reads and compares the whole input before it writes, with a temporary file in TMPDIR. It
 deletes last, and only with --delete-at-most or after a question at a terminal. It refuses input

@@ -60,7 +60,10 @@ async fn store(
     let ((), reader) = input.consume(context, |records| import.run(records)).await;
 
     if import.stop.is_none() {
-        import.stop = reader.ending().await.err().map(Stop::Unreadable);
+        match reader.finish().await {
+            Ok(table) => import.table = table,
+            Err(failure) => import.stop = Some(Stop::Unreadable(failure)),
+        }
     }
     if import.stop.is_none() {
         import.stop = record_mapper.etcd.finish(context).await.err().map(Stop::Unfinished);
@@ -81,8 +84,8 @@ async fn preview(
     progress.clear();
 
     let preview = preview.map_err(Failure::without_effect)?;
-    reader.ending().await?;
-    preview.print(args.format.has_rows().then(|| progress.records()), context)
+    let table = reader.finish().await?;
+    preview.print(args.format.has_rows().then(|| progress.records()), table, context)
 }
 
 async fn synchronize(

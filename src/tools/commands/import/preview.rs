@@ -11,6 +11,7 @@ use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::Progress;
 use crate::commands::common::records::Record;
+use crate::commands::copies::reading::summary::TableSummary;
 use crate::commands::import::source::Records;
 use crate::commands::import::tally::{KeyTally, repeated_rows};
 
@@ -58,13 +59,21 @@ impl Preview {
     }
 
     /// `rows` is the number of records, if they are rows.
-    pub(super) fn print(self, rows: Option<u64>, context: &Context) -> Result<(), Failure> {
+    pub(super) fn print(
+        self,
+        rows: Option<u64>,
+        table: Option<TableSummary>,
+        context: &Context,
+    ) -> Result<(), Failure> {
         let [new, changed, equal, _] = self.0.count();
         let mut object = json!({ "new": new, "changed": changed, "equal": equal });
         let mut line = format!("keys to import: {new} new, {changed} changed, {equal} equal");
         if let Some(repeated) = rows.map(|rows| rows - new - changed - equal) {
             object["repeated"] = repeated.into();
             line += &repeated_rows(repeated);
+        }
+        if let Some(table) = table {
+            table.add_to(&mut object, &mut line);
         }
         context.print_result(object, &(line + "; nothing was imported"))
     }

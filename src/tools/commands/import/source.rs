@@ -14,7 +14,8 @@ use quorate_base::types::keyspace::Keyspace;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::records::{Line, Record};
-use crate::commands::copies::reading::items::{self, Ending, Item, Reading};
+use crate::commands::copies::reading::items::{self, Item, Reading};
+use crate::commands::copies::reading::summary::TableSummary;
 use crate::commands::copies::record_mapper::RecordMapper;
 use crate::commands::import::args::ImportArgs;
 
@@ -41,7 +42,7 @@ pub(super) struct Input<'a> {
 /// The thread that reads the input.
 pub(super) struct Reader {
     name: String,
-    thread: JoinHandle<io::Result<Ending>>,
+    thread: JoinHandle<io::Result<Option<TableSummary>>>,
 }
 
 impl<'a> Input<'a> {
@@ -88,7 +89,7 @@ impl<'a> Input<'a> {
 
 impl Reader {
     /// Fails if the reader has stopped before the end of the input. Call it only after the last record.
-    pub(super) async fn ending(self) -> Result<Ending, Failure> {
+    pub(super) async fn finish(self) -> Result<Option<TableSummary>, Failure> {
         let read = self.thread.await.map_err(|error| Failure::error(error.to_string()))?;
         read.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => Failure::bad_input(format!("{}: {error}", self.name)),

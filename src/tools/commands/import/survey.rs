@@ -6,8 +6,9 @@ use quorate_base::types::Key;
 use quorate_base::types::request::KeyVersion;
 
 use crate::commands::common::render::counted;
-use crate::commands::copies::reading::items::Ending;
+use crate::commands::copies::reading::summary::TableSummary;
 use crate::commands::import::deletions::{DeletionLimit, OwnKeys};
+use crate::commands::import::tally::repeated_rows;
 use crate::revert::Counts;
 
 /// Why the deletions of a reload may be a mistake.
@@ -29,7 +30,7 @@ pub(super) struct Survey {
     pub(super) foreign_key: Option<Key>,
     rows: u64,
     last_key: Option<Key>,
-    ending: Ending,
+    pub(super) table: Option<TableSummary>,
     /// The keys of the input, and those in the cluster.
     wanted: u64,
     present: u64,
@@ -42,7 +43,7 @@ impl Survey {
         is_pipe: bool,
         rows: u64,
         last_key: Option<Key>,
-        ending: Ending,
+        table: Option<TableSummary>,
         own_keys: OwnKeys,
     ) -> Survey {
         Survey {
@@ -51,7 +52,7 @@ impl Survey {
             foreign_key: None,
             rows,
             last_key,
-            ending,
+            table,
             wanted: 0,
             present: 0,
             is_last_changed: false,
@@ -72,13 +73,14 @@ impl Survey {
     }
 
     /// The rows whose key is that of an earlier one.
-    pub(super) fn repeated(&self) -> u64 {
+    fn repeated(&self) -> u64 {
         self.rows - self.wanted
     }
 
     /// The key of the last row, if it is written and may be incomplete.
     pub(super) fn maybe_cut_key(&self) -> Option<&Key> {
-        self.last_key.as_ref().filter(|_| self.ending == Ending::InStoredCell && self.is_last_changed)
+        let may_be_cut_off = self.table.as_ref().is_some_and(|table| table.may_be_cut_off);
+        self.last_key.as_ref().filter(|_| may_be_cut_off && self.is_last_changed)
     }
 
     pub(super) fn doubt(&self, deleted: u64, limit: Option<DeletionLimit>) -> Option<Doubt> {
@@ -103,7 +105,16 @@ impl Survey {
         format!("the input lacks {deleted} of {}", counted(self.present, "key"))
     }
 
-    pub(super) fn object(&self, Counts { created, updated, deleted }: Counts, equal: u64) -> Json {
-        json!({ "new": created, "changed": updated, "equal": equal, "deleted": deleted, "repeated": self.repeated() })
+    /// The result as an object. Also adds what it says about the input to `line`.
+    pub(super) fn result(&self, counts: Counts, equal: u64, line: &mut String) -> Json {
+        let Counts { created, updated, deleted } = counts;
+        let repeated = self.repeated();
+        let mut object = json!({ "new": created, "changed": updated, "equal": equal, "deleted": deleted, "repeated": repeated });
+
+        line.push_str(&repeated_rows(repeated));
+        if let Some(table) = &self.table {
+            table.add_to(&mut object, line);
+        }
+        object
     }
 }

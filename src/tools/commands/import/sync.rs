@@ -27,7 +27,6 @@ use crate::commands::import::args::ImportArgs;
 use crate::commands::import::deletions::{DeletionLimit, OwnKeys};
 use crate::commands::import::source::{Input, Records};
 use crate::commands::import::survey::{Doubt, Survey};
-use crate::commands::import::tally::repeated_rows;
 use crate::commands::past::revert::keyspaces;
 use crate::commands::past::revert_report::{Report, Totals};
 use crate::commands::past::revert_writes::{Pass, check_writes, write};
@@ -104,6 +103,9 @@ impl<'a> Reload<'a> {
             return self.print_preview(plan.counts(), &survey);
         }
         if let Some(doubt) = doubt {
+            if let Some(table) = &survey.table {
+                self.context.note(&table.text());
+            }
             self.ask(doubt, deleted, &survey).await?;
         }
 
@@ -161,7 +163,7 @@ impl<'a> Reload<'a> {
         let (sorted, reader) = input.consume(self.context, |records| self.sort(records, &mut progress)).await;
         progress.clear();
         let sorted = sorted?;
-        let ending = reader.ending().await?;
+        let table = reader.finish().await?;
         let Some(common) = &sorted.common else {
             return Err(Failure::bad_input(NO_RECORD));
         };
@@ -169,7 +171,7 @@ impl<'a> Reload<'a> {
 
         let now = self.kv.now(self.selection.stored.clone()).await?;
         let writer = Writer::new(self.kv.clone(), self.context.admin()?, now, Some(self.began));
-        let mut survey = Survey::new(is_pipe, sorted.rows, sorted.last_key, ending, own_keys);
+        let mut survey = Survey::new(is_pipe, sorted.rows, sorted.last_key, table, own_keys);
         let comparison = self.compare(sorted.sorter, &mut survey, now).await?;
         Ok((comparison, survey, writer))
     }
@@ -258,11 +260,10 @@ impl<'a> Reload<'a> {
     fn print_preview(&self, counts: Counts, survey: &Survey) -> Result<(), Failure> {
         let Counts { created, updated, deleted } = counts;
         let equal = survey.equal(counts);
-        let line = format!(
-            "keys to import: {created} new, {updated} changed, {equal} equal, {deleted} to delete{}; nothing was imported",
-            repeated_rows(survey.repeated())
-        );
-        self.context.print_result(survey.object(counts, equal), &line)
+        let mut line =
+            format!("keys to import: {created} new, {updated} changed, {equal} equal, {deleted} to delete");
+        let object = survey.result(counts, equal, &mut line);
+        self.context.print_result(object, &(line + "; nothing was imported"))
     }
 
     async fn carry_out(
@@ -303,16 +304,14 @@ impl<'a> Reload<'a> {
         survey: &Survey,
         undo: Option<String>,
     ) -> Result<(), Failure> {
-        let mut object = survey.object(totals.counts, equal);
+        let Counts { created, updated, deleted } = totals.counts;
+        let mut line =
+            format!("synchronized: {created} new, {updated} changed, {equal} equal, {deleted} deleted");
+
+        let mut object = survey.result(totals.counts, equal, &mut line);
         object["skipped"] = totals.skipped.into();
         object["before"] = text::timestamp(self.began).into();
         object["undo"] = undo.into();
-
-        let Counts { created, updated, deleted } = totals.counts;
-        let repeated = repeated_rows(survey.repeated());
-        let line = format!(
-            "synchronized: {created} new, {updated} changed, {equal} equal, {deleted} deleted{repeated}"
-        );
         self.context.print_result(object, &line)?;
         self.context.environment.flush()
     }

@@ -26,6 +26,7 @@ use crate::commands::common::records::Record;
 use crate::commands::common::text;
 use crate::commands::copies::etcd_import;
 use crate::commands::copies::reading::items::Item;
+use crate::commands::copies::reading::summary::TableSummary;
 use crate::commands::import::args::ImportArgs;
 use crate::commands::import::source::Records;
 use crate::commands::import::tally::{KeyTally, repeated_rows};
@@ -126,6 +127,7 @@ pub(super) struct Import<'a> {
     last_line: u64,
     /// Only for rows.
     keys: Option<KeyTally>,
+    pub(super) table: Option<TableSummary>,
     pub(super) stop: Option<Stop>,
     progress: Progress<'a>,
 }
@@ -152,6 +154,7 @@ impl<'a> Import<'a> {
             resume: None,
             last_line: args.from_line - 1,
             keys: args.format.has_rows().then(KeyTally::new),
+            table: None,
             stop: None,
             progress,
         }
@@ -287,6 +290,9 @@ impl<'a> Import<'a> {
             let repeated = self.progress.records() - keys.count()[0];
             object["repeated"] = repeated.into();
             summary += &repeated_rows(repeated);
+        }
+        if let Some(table) = &self.table {
+            table.add_to(&mut object, &mut summary);
         }
         context.print_result(object, &summary)
     }

@@ -1,56 +1,66 @@
-//! What the separators and quotes of a table mean. Pure.
+//! The ways in which programs write the cells of a table. Pure.
 //!
 //! The crate `csv` accepts any text. It drops the quotes of `"Best" lamp`, and a quote that is never closed takes all later rows
 //! into its cell. So each row with a quote is compared with its text here.
 
-use std::io::Read;
-
 use clap::ValueEnum;
-use csv::{ByteRecord, Reader, ReaderBuilder};
+use csv::{ByteRecord, ReaderBuilder};
 
 pub(super) const SEPARATORS: [u8; 3] = *b",;\t";
-/// With fewer commas or semicolons, the lines of a cell can be as wide as rows by chance. One tab is enough.
-const SUSPICIOUS_SEPARATORS: usize = 4;
 
-/// What a quote at the beginning of a cell means.
+/// What the quotes and backslashes of a table mean.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Quotes {
-    /// It encloses the cell, as in CSV
+    /// Quotes enclose cells, and are doubled in them, as in CSV
     Enclose,
-    /// It is a part of the text
+    /// Quotes enclose cells, and have a backslash before them in a cell, as Spark writes them
+    Escaped,
+    /// Quotes and backslashes are text
     Text,
+    /// Quotes are text, and backslashes escape, as `mysql -e` and the COPY of PostgreSQL write them. NULL as \N becomes an empty cell
+    Database,
 }
 
 impl Quotes {
     pub(super) fn as_str(self) -> &'static str {
         match self {
             Quotes::Enclose => "enclose",
+            Quotes::Escaped => "escaped",
             Quotes::Text => "text",
+            Quotes::Database => "database",
         }
+    }
+
+    pub(super) fn enclose(self) -> bool {
+        matches!(self, Quotes::Enclose | Quotes::Escaped)
     }
 }
 
-/// The quotes of a row that was read with [`Quotes::Enclose`].
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct RowQuotes {
-    pub(super) has_enclosed_cell: bool,
+/// The quotes of a row that was read with quotes that enclose cells.
+#[derive(Debug, Default)]
+pub(super) struct RowQuotes<'a> {
+    pub(super) enclosed: Vec<&'a [u8]>,
     /// A cell has a quote, but does not begin with one.
     pub(super) has_bare_quote: bool,
 }
 
-pub(super) fn reader<R: Read>(source: R, separator: u8, quotes: Quotes) -> Reader<R> {
+pub(super) fn reader_builder(separator: u8, quotes: Quotes) -> ReaderBuilder {
     let mut builder = ReaderBuilder::new();
-    builder.has_headers(false).flexible(true).delimiter(separator).quoting(quotes == Quotes::Enclose);
-    builder.from_reader(source)
+    builder.has_headers(false).flexible(true).delimiter(separator).quoting(quotes.enclose());
+    if quotes == Quotes::Escaped {
+        builder.escape(Some(b'\\')).double_quote(false);
+    }
+    builder
 }
 
-/// `None`: a cell begins with a quote, but does not end with the one that closes it.
-pub(super) fn quotes_of(mut text: &[u8], cells: &ByteRecord) -> Option<RowQuotes> {
+/// `None`: a cell begins with a quote, but does not end with the one that closes it, or has an unknown escape.
+pub(super) fn quotes_of<'a>(mut text: &[u8], cells: &'a ByteRecord, quotes: Quotes) -> Option<RowQuotes<'a>> {
+    let after_cell = if quotes == Quotes::Escaped { after_escaped } else { after_enclosed };
     let mut found = RowQuotes::default();
     for cell in cells {
         if text.starts_with(b"\"") {
-            text = after_enclosed(text, cell)?;
-            found.has_enclosed_cell = true;
+            text = after_cell(text, cell)?;
+            found.enclosed.push(cell);
         } else {
             text = text.strip_prefix(cell)?;
             found.has_bare_quote |= cell.contains(&b'"');
@@ -67,30 +77,55 @@ fn after_enclosed<'a>(mut text: &'a [u8], cell: &[u8]) -> Option<&'a [u8]> {
     Some(text)
 }
 
+/// The crate `csv` drops any backslash, so it would make `n` of `\n`.
+fn after_escaped<'a>(text: &'a [u8], cell: &[u8]) -> Option<&'a [u8]> {
+    let mut text = text.strip_prefix(b"\"")?;
+    for byte in cell {
+        if matches!(byte, b'"' | b'\\') {
+            text = text.strip_prefix(b"\\")?;
+        }
+        text = text.strip_prefix(&[*byte])?;
+    }
+    text.strip_prefix(b"\"")
+}
+
 /// Whether a cell that was read with [`Quotes::Text`] could also be an enclosed one.
 pub(super) fn looks_enclosed(cell: &[u8]) -> bool {
     let inner = cell.strip_prefix(b"\"").and_then(|cell| cell.strip_suffix(b"\""));
-    inner.is_some_and(|inner| inner.split(|byte| *byte != b'"').all(|quotes| quotes.len() % 2 == 0))
+    inner.is_some_and(|inner| has_only_pairs(inner, b'"'))
 }
 
-/// Whether each line of a row would be a whole row if its quotes were text, as with `"Best lamp` above `pipe 5"`.
-pub(super) fn looks_like_rows(text: &[u8], separator: u8, width: usize) -> bool {
-    let lines = text.split(|byte| b"\r\n".contains(byte)).filter(|line| !line.is_empty());
-    let mut rows = Vec::new();
-    for line in lines {
-        let row: ByteRecord = line.split(|byte| *byte == separator).collect();
-        if row.len() != width {
-            return false;
-        }
-        rows.push(row);
+/// Whether the byte is doubled wherever it occurs.
+pub(super) fn has_only_pairs(text: &[u8], doubled: u8) -> bool {
+    text.split(|byte| *byte != doubled).all(|run| run.len() % 2 == 0)
+}
+
+/// The text of a cell for [`Quotes::Database`]. `None`: it has a backslash that these databases do not write.
+pub(super) fn unescaped(cell: &[u8]) -> Option<Vec<u8>> {
+    if cell == b"\\N" {
+        return Some(Vec::new());
     }
 
-    let enclosed_separators = rows.len().saturating_sub(1) * (width - 1);
-    if separator == b'\t' || enclosed_separators == 0 {
-        return enclosed_separators > 0;
+    let mut text = Vec::with_capacity(cell.len());
+    let mut bytes = cell.iter();
+    while let Some(&byte) = bytes.next() {
+        if byte != b'\\' {
+            text.push(byte);
+            continue;
+        }
+        text.push(match bytes.next()? {
+            b'\\' => b'\\',
+            b'0' => 0,
+            b'b' => 0x08,
+            b't' => b'\t',
+            b'n' => b'\n',
+            b'v' => 0x0b,
+            b'f' => 0x0c,
+            b'r' => b'\r',
+            _ => return None,
+        });
     }
-    !rows.iter().any(is_prose)
-        && (enclosed_separators >= SUSPICIOUS_SEPARATORS || are_alike(&rows[0], &rows[1]))
+    Some(text)
 }
 
 /// Whether a separator has a space after it, as in a sentence.
@@ -98,19 +133,6 @@ pub(super) fn is_prose(row: &ByteRecord) -> bool {
     row.iter().skip(1).any(|cell| cell.starts_with(b" "))
 }
 
-/// Whether two rows have cells of one form in a column, such as `A-17` and `BC-2`.
-pub(super) fn are_alike(one: &ByteRecord, other: &ByteRecord) -> bool {
-    one.iter().zip(other).any(|(one, other)| !one.is_empty() && form(one) == form(other))
-}
-
-/// The cell with `0` for each number, and `a` for each word.
-fn form(cell: &[u8]) -> Vec<u8> {
-    let class = |byte: &u8| match byte {
-        b'0'..=b'9' => b'0',
-        b'a'..=b'z' | b'A'..=b'Z' | 0x80.. => b'a',
-        other => *other,
-    };
-    let mut form: Vec<u8> = cell.iter().map(class).collect();
-    form.dedup();
-    form
+pub(super) fn is_line_end(byte: &u8) -> bool {
+    matches!(byte, b'\r' | b'\n')
 }

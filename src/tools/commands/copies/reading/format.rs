@@ -19,7 +19,10 @@ pub struct FormatArgs {
     /// Store this column. Without it, the value is the whole row as a JSON object
     #[arg(long = "value", value_name = "COLUMN", requires = "key_template")]
     value_column: Option<String>,
-    /// What a quote at the beginning of a cell means. Needed only if a table is ambiguous
+    /// The line of a table's header. Needed only if several lines can be it
+    #[arg(long, value_name = "LINE", requires = "key_template", value_parser = clap::value_parser!(u64).range(1..))]
+    header_line: Option<u64>,
+    /// What quotes and backslashes mean. Needed only if a table is ambiguous
     #[arg(long, value_name = "MEANING", requires = "key_template")]
     quotes: Option<Quotes>,
     /// The file is from `consul kv export`, whose values are base64. Its flags are not stored
@@ -42,6 +45,8 @@ pub struct RowFormat {
     pub(super) key: KeyTemplate,
     /// `None`: the whole row.
     pub(super) value: Option<String>,
+    /// `None`: the first line with the named columns.
+    pub(super) header_line: Option<u64>,
     /// `None`: the table must show it.
     pub(super) quotes: Option<Quotes>,
 }
@@ -49,9 +54,12 @@ pub struct RowFormat {
 impl FormatArgs {
     pub fn format(&self) -> Format {
         match self.key_template.clone() {
-            Some(key) => {
-                Format::Rows(RowFormat { key, value: self.value_column.clone(), quotes: self.quotes })
-            }
+            Some(key) => Format::Rows(RowFormat {
+                key,
+                value: self.value_column.clone(),
+                header_line: self.header_line,
+                quotes: self.quotes,
+            }),
             None if self.consul => Format::Records(Dialect::Consul),
             None => Format::Records(Dialect::Quorate),
         }
@@ -71,6 +79,7 @@ impl FormatArgs {
         let flags = [
             ("key", self.key_template.as_ref().map(KeyTemplate::to_string)),
             ("value", self.value_column.clone()),
+            ("header-line", self.header_line.map(|line| line.to_string())),
             ("quotes", self.quotes.map(|quotes| quotes.as_str().to_owned())),
         ];
         flags.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()

@@ -1,6 +1,7 @@
 //! Finds the header of a table, and makes records of the rows below it. Pure.
 //!
 //! The header is the first line that has the named columns. That settles the separator, and skips a title or Excel's `sep=`.
+//! A title can have these names too, so a further line with them is an error, unless it repeats the header.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +9,7 @@ use csv::ByteRecord;
 
 use crate::commands::common::records::Record;
 use crate::commands::common::render::counted;
-use crate::commands::copies::reading::cells::{self, Quotes, SEPARATORS};
+use crate::commands::copies::reading::cells::{self, Quotes, SEPARATORS, is_line_end};
 use crate::commands::copies::reading::columns;
 use crate::commands::copies::reading::format::RowFormat;
 use crate::commands::copies::reading::lines::BYTE_ORDER_MARK;
@@ -33,53 +34,69 @@ impl Candidate {
         while head[start..].starts_with(BYTE_ORDER_MARK) {
             start += BYTE_ORDER_MARK.len();
         }
-        let mut reader = cells::reader(&head[start..], separator, quotes);
+        let mut reader = cells::reader_builder(separator, quotes).from_reader(&head[start..]);
         let mut cells = ByteRecord::new();
         reader.read_byte_record(&mut cells).ok()?;
 
         let text = without_line_ends(&head[start..][..reader.position().byte() as usize]);
         let has_enclosed_cell =
-            quotes == Quotes::Enclose && cells::quotes_of(text, &cells)?.has_enclosed_cell;
+            quotes.enclose() && !cells::quotes_of(text, &cells, quotes)?.enclosed.is_empty();
         Some(Candidate { separator, has_enclosed_cell, start, end: start + text.len(), cells })
     }
 
     fn names(&self) -> Vec<String> {
-        self.cells
-            .iter()
-            .map(|cell| columns::trimmed(&String::from_utf8_lossy(cell)).replace("\r\n", "\n"))
-            .collect()
+        names_of(&self.cells)
     }
+}
 
-    fn has_columns(&self, format: &RowFormat) -> bool {
-        let names = self.names();
-        format.columns().all(|wanted| names.iter().any(|name| columns::is_alike(name, wanted)))
-    }
+fn names_of(cells: &ByteRecord) -> Vec<String> {
+    cells.iter().map(|cell| columns::trimmed(&String::from_utf8_lossy(cell)).replace("\r\n", "\n")).collect()
+}
+
+fn has_columns(cells: &ByteRecord, format: &RowFormat) -> bool {
+    format.columns().all(|wanted| cells.iter().any(|cell| is_name(&String::from_utf8_lossy(cell), wanted)))
+}
+
+/// In the header of a joined file, the byte-order mark makes the first quotes text.
+fn is_name(cell: &str, name: &str) -> bool {
+    let after_mark = cell.strip_prefix('\u{feff}').map_or(cell, |cell| cell.trim_matches('"'));
+    columns::is_alike(after_mark, name)
 }
 
 /// The header in the first bytes of a table.
 pub(super) fn find(head: &[u8], format: &RowFormat) -> Option<Candidate> {
-    line_starts(head).find_map(|start| {
-        let candidates = candidates(head, start, format.quotes.unwrap_or(Quotes::Enclose));
-        candidates.filter(|row| row.has_columns(format)).max_by_key(|row| row.cells.len())
-    })
+    match format.header_line {
+        Some(line) => find_at(head, start_of_line(head, line)?, format),
+        None => line_starts(head).find_map(|start| find_at(head, start, format)),
+    }
 }
 
-/// Whether the line directly above the header is no title, as in a sheet that was sorted together with its header.
+fn find_at(head: &[u8], start: usize, format: &RowFormat) -> Option<Candidate> {
+    let candidates = candidates(head, start, format.quotes.unwrap_or(Quotes::Enclose));
+    candidates.filter(|row| has_columns(&row.cells, format)).max_by_key(|row| row.cells.len())
+}
+
+/// `None` if that line is empty or missing.
+fn start_of_line(head: &[u8], line: u64) -> Option<usize> {
+    let line_end = line_end_at(&head[head.iter().position(is_line_end).unwrap_or(head.len())..]);
+    let lines = head.split_inclusive(|byte| line_end.as_bytes().last() == Some(byte));
+    let start = lines.take(usize::try_from(line - 1).ok()?).map(<[u8]>::len).sum();
+    (!is_line_end(head.get(start)?)).then_some(start)
+}
+
+/// Whether the line directly above the header is a complete row, as in a sheet that was sorted together with its header.
 pub(super) fn has_row_above(head: &[u8], header: &Candidate, line_end: &str) -> bool {
-    let row_at = |start| Candidate::read(head, start, header.separator, Quotes::Text);
-    let above = line_starts(head).take_while(|start| *start < header.start).last().and_then(row_at);
-    let Some(above) = above.filter(|above| above.end + line_end.len() == header.start) else {
+    let start = line_starts(head).take_while(|start| *start < header.start).last();
+    let read = |quotes| Candidate::read(head, start?, header.separator, quotes);
+    let Some(above) = read(Quotes::Enclose).or_else(|| read(Quotes::Text)) else {
         return false;
     };
 
-    let cells = Candidate::read(head, above.start, header.separator, Quotes::Enclose).unwrap_or(above).cells;
-    let filled = cells.iter().filter(|cell| !cell.is_empty()).count();
-    if cells.len() != header.cells.len() || filled <= (cells.len() / 2).max(1) || cells::is_prose(&cells) {
-        return false;
-    }
-
-    let below = line_starts(head).find(|start| *start > header.end).and_then(row_at);
-    below.is_none_or(|below| cells::are_alike(&cells, &below.cells))
+    let filled = above.cells.iter().filter(|cell| !cell.is_empty()).count();
+    above.end + line_end.len() == header.start
+        && above.cells.len() == header.cells.len()
+        && filled > (above.cells.len() / 2).max(1)
+        && !cells::is_prose(&above.cells)
 }
 
 /// Why [`find`] has found nothing.
@@ -99,7 +116,10 @@ pub(super) fn not_found(head: &[u8], format: &RowFormat) -> String {
         }
         None => "a table needs a header whose names are separated by commas, semicolons or tabs".to_owned(),
     };
-    format!("none of the first {SEARCHED_LINES} lines is a header with {wanted}; {seen}")
+    match format.header_line {
+        Some(line) => format!("line {line} is no header with {wanted}; {seen}"),
+        None => format!("none of the first {SEARCHED_LINES} lines is a header with {wanted}; {seen}"),
+    }
 }
 
 /// For advice: the first row with several names that is as wide as the next one.
@@ -126,8 +146,14 @@ fn line_starts(head: &[u8]) -> impl Iterator<Item = usize> {
     (0..head.len()).filter(is_start).take(SEARCHED_LINES)
 }
 
-pub(super) fn is_line_end(byte: &u8) -> bool {
-    matches!(byte, b'\r' | b'\n')
+/// The line end with which the text begins.
+pub(super) fn line_end_at(text: &[u8]) -> &'static str {
+    match text {
+        // Python on Windows can add a second CR.
+        [b'\r', b'\n', ..] | [b'\r', b'\r', b'\n', ..] => "\r\n",
+        [b'\r', ..] => "\r",
+        _ => "\n",
+    }
 }
 
 /// The text without the line ends after it.
@@ -138,10 +164,12 @@ pub(super) fn without_line_ends(text: &[u8]) -> &[u8] {
 /// The columns of a table.
 pub(super) struct Header {
     format: RowFormat,
+    line: u64,
+    separator: u8,
+    /// Up to the last column that has one.
+    names: Vec<String>,
     /// Each name as the beginning of a JSON member; `None` for a column without a name.
     members: Vec<Option<String>>,
-    /// Spreadsheets add empty columns at the end, which other programs leave out in some rows.
-    width_min: usize,
     key_columns: Vec<usize>,
     value_column: Option<usize>,
     /// Each separator has a space after it, which is then no part of a cell.
@@ -149,7 +177,7 @@ pub(super) struct Header {
 }
 
 impl Header {
-    pub(super) fn new(row: &Candidate, format: RowFormat) -> Result<Header, String> {
+    pub(super) fn new(row: &Candidate, line: u64, format: RowFormat) -> Result<Header, String> {
         if row.cells.iter().any(|cell| std::str::from_utf8(cell).is_err()) {
             return Err(NOT_UTF_8.to_owned());
         }
@@ -168,24 +196,112 @@ impl Header {
         let member = |name: &&str| (!name.is_empty()).then(|| format!("{}:", serde_json::Value::from(*name)));
         let members: Vec<Option<String>> = names.iter().map(member).collect();
         let width_min = members.iter().rposition(Option::is_some).map_or(0, |last| last + 1);
-        let has_spaces = row.cells.iter().skip(1).all(|cell| cell.starts_with(b" "));
-        Ok(Header { format, members, width_min, key_columns, value_column, has_spaces })
+        let names = names[..width_min].iter().map(|name| (*name).to_owned()).collect();
+        let has_spaces = row.cells.len() > 1 && row.cells.iter().skip(1).all(|cell| cell.starts_with(b" "));
+        Ok(Header {
+            format,
+            line,
+            separator: row.separator,
+            names,
+            members,
+            key_columns,
+            value_column,
+            has_spaces,
+        })
     }
 
     pub(super) fn width(&self) -> usize {
         self.members.len()
     }
 
+    /// Spreadsheets add empty columns at the end, which other programs leave out in some rows.
+    pub(super) fn width_min(&self) -> usize {
+        self.names.len()
+    }
+
+    pub(super) fn has_spaces(&self) -> bool {
+        self.has_spaces
+    }
+
+    /// Whether a line below the header repeats it. Fails if the line may be another header. Lines with another separator are
+    /// recognized only if they have one cell, or follow the header directly.
+    pub(super) fn is_repeated(
+        &self,
+        line: u64,
+        text: &[u8],
+        cells: &ByteRecord,
+        is_first: bool,
+    ) -> Result<bool, String> {
+        let is_given = self.format.header_line.is_some();
+        if !has_columns(cells, &self.format) {
+            let is_other =
+                !is_given && (is_first || cells.len() == 1) && self.has_other_separator(text, cells);
+            return if is_other { Err(self.two_headers(line)) } else { Ok(false) };
+        }
+
+        let mut names: Vec<_> = cells.iter().map(String::from_utf8_lossy).collect();
+        while names.pop_if(|name| name.trim().is_empty()).is_some() {}
+        let is_same = |cell: &str, name: &str| is_name(&cell.replace("\r\n", "\n"), name);
+        let has_all = self.names.len() > 1
+            && names.len() == self.names.len()
+            && self.names.iter().all(|name| names.iter().any(|cell| is_same(cell, name)));
+        if !has_all {
+            return if is_given { Ok(false) } else { Err(self.two_headers(line)) };
+        }
+
+        if names.iter().zip(&self.names).all(|(cell, name)| is_same(cell, name)) {
+            return Ok(true);
+        }
+        Err(format!(
+            "it has the columns of line {first} in another order; if files were joined, import them one at a time; if \
+             line {first} is a title, add --header-line {line}",
+            first = self.line
+        ))
+    }
+
+    fn has_other_separator(&self, text: &[u8], cells: &ByteRecord) -> bool {
+        text.iter().any(|byte| *byte != self.separator && SEPARATORS.contains(byte))
+            && find_at(text, 0, &self.format).is_some_and(|row| row.cells.len() >= cells.len())
+    }
+
+    fn two_headers(&self, line: u64) -> String {
+        format!(
+            "both this line and line {first} have {}, so either can be the header; if line {first} is a title, add \
+             --header-line {line}; if line {line} is a row, add --header-line {first}; if files were joined, import them \
+             one at a time",
+            columns::listed(&self.format.columns().collect::<Vec<_>>()),
+            first = self.line
+        )
+    }
+
+    /// Whether the value lacks the text of this row's first cell. pandas and R write row numbers there, without a name.
+    pub(super) fn leaves_out_first_cell(&self, cells: &ByteRecord) -> bool {
+        self.value_column.is_none() && self.members[0].is_none() && !cells[0].trim_ascii().is_empty()
+    }
+
+    /// Whether the key of a row gets white space from the beginning or the end of a cell.
+    pub(super) fn has_padded_key(&self, cells: &ByteRecord) -> bool {
+        self.key_columns.iter().any(|index| {
+            let cell = String::from_utf8_lossy(cells.get(*index).unwrap_or_default());
+            let cell = cell.strip_prefix(' ').filter(|_| self.has_spaces && *index > 0).unwrap_or(&cell);
+            columns::trimmed(cell) != cell
+        })
+    }
+
     /// Whether a row's last cell is a part of its key or value.
     pub(super) fn stores_last_cell(&self) -> bool {
-        let last = self.width_min - 1;
+        let last = self.width_min() - 1;
         self.value_column.is_none_or(|column| column == last) || self.key_columns.contains(&last)
     }
 
     pub(super) fn record(&self, cells: &ByteRecord) -> Result<Record, String> {
-        if !(self.width_min..=self.width()).contains(&cells.len()) {
+        if !(self.width_min()..=self.width()).contains(&cells.len()) {
             let cells = counted(cells.len() as u64, "cell");
-            return Err(format!("the row has {cells}, but the header has {}", self.width()));
+            return Err(format!(
+                "the row has {cells}, but the header in line {} has {}",
+                self.line,
+                self.width()
+            ));
         }
         let mut cells =
             cells.iter().map(std::str::from_utf8).collect::<Result<Vec<&str>, _>>().map_err(|_| NOT_UTF_8)?;
@@ -212,8 +328,13 @@ impl Header {
                     object.extend_from_slice(member.as_bytes());
                     serde_json::to_writer(&mut object, cell).expect("text can be written to memory");
                 }
-                None if cell.trim().is_empty() => {}
-                None => return Err(format!("column {} has text, but no name in the header", index + 1)),
+                None if index == 0 || cell.trim().is_empty() => {}
+                None => {
+                    let column = index + 1;
+                    return Err(format!(
+                        "column {column} has text, but no name in the header; give it one, or use --value"
+                    ));
+                }
             }
         }
         object.push(b'}');

@@ -18,9 +18,8 @@ use crate::commands::copies::reading::advice::Advisor;
 use crate::commands::copies::reading::format::Format;
 use crate::commands::copies::reading::lines::Lines;
 use crate::commands::copies::reading::objects::{self, Objects, Shape};
+use crate::commands::copies::reading::summary::TableSummary;
 use crate::commands::copies::reading::table::{Row, Table};
-
-pub use crate::commands::copies::reading::table::Ending;
 
 const BAD_LINES_SHOWN_MAX: usize = 10;
 /// The values of rows repeat the names of the columns, so the rows of one read can need much memory.
@@ -97,7 +96,7 @@ pub fn check_file(path: &Path, reading: Reading, within: Option<&Keyspace>) -> i
 }
 
 /// Sends the lines of a source until its end, an invalid line, or a closed channel. Needs a thread of its
-/// own.
+/// own. At the end of a table, it returns its summary.
 ///
 /// The lines of one read are sent together, since waking a thread costs more than parsing a line. No line waits for the
 /// next read, which can block or fail.
@@ -105,14 +104,14 @@ pub fn read_items(
     source: impl Read + Send + 'static,
     reading: Reading,
     sender: &mpsc::Sender<Vec<Item<Result<Line, String>>>>,
-) -> io::Result<Ending> {
+) -> io::Result<Option<TableSummary>> {
     let mut items = Items::new(source, reading)?;
     let mut group = Vec::new();
     let mut group_bytes = 0;
     let result = loop {
         let item = match items.next() {
             Ok(Some(item)) => item,
-            ended => break ended.map(|_| items.parts.ending()),
+            ended => break ended.map(|_| items.parts.summary()),
         };
 
         let is_bad = item.content.is_err();
@@ -128,11 +127,13 @@ pub fn read_items(
 
         group_bytes = 0;
         if sender.blocking_send(std::mem::take(&mut group)).is_err() || is_bad {
-            return Ok(Ending::AfterRecord);
+            return Ok(None);
         }
     };
 
-    if !group.is_empty() {
+    // A second header, or a second meaning of quotes, puts the rows before it in doubt.
+    let is_in_doubt = result.is_err() && matches!(items.parts, Parts::Table(_));
+    if !group.is_empty() && !is_in_doubt {
         // Without a receiver, the import has ended.
         let _ = sender.blocking_send(group);
     }
@@ -212,10 +213,10 @@ impl Parts {
         matches!(self, Parts::Lines(lines) if lines.is_cut)
     }
 
-    fn ending(&self) -> Ending {
+    fn summary(&self) -> Option<TableSummary> {
         match self {
-            Parts::Table(table) => table.ending(),
-            Parts::Lines(_) | Parts::Objects(_) => Ending::AfterRecord,
+            Parts::Table(table) => Some(table.summary()),
+            Parts::Lines(_) | Parts::Objects(_) => None,
         }
     }
 }

@@ -7,6 +7,8 @@ mod objects;
 mod columns;
 mod template;
 mod cells;
+mod quoting;
+pub mod summary;
 pub mod format;
 mod header;
 mod window;

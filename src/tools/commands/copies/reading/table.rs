@@ -1,36 +1,23 @@
 //! Reads the rows of a table with commas, semicolons or tabs.
-//!
-//! With tabs, many programs write quotes as text, and spreadsheets enclose cells in them. So the first quote that fits only one of
-//! these meanings decides for the whole table. A table that has both kinds is refused.
 
 use std::io;
 use std::io::Read;
 
-use csv::{ByteRecord, Reader};
+use csv::{ByteRecord, Reader, Terminator};
 
 use crate::commands::common::records::Record;
-use crate::commands::copies::reading::cells::{self, Quotes};
+use crate::commands::copies::reading::cells::{self, Quotes, is_line_end};
 use crate::commands::copies::reading::format::RowFormat;
-use crate::commands::copies::reading::header::{self, Candidate, Header, is_line_end, without_line_ends};
+use crate::commands::copies::reading::header::{self, Candidate, Header, line_end_at, without_line_ends};
 use crate::commands::copies::reading::lines::BYTE_ORDER_MARK;
+use crate::commands::copies::reading::quoting::{Meaning, Quoting};
+use crate::commands::copies::reading::summary::TableSummary;
 use crate::commands::copies::reading::window::{ROW_BYTES_MAX, Window};
 
 /// The header must end within so many bytes.
 const HEAD_BYTES_MAX: usize = 1024 * 1024;
-const IF_TEXT: &str = "if the quotes of this file are text, add --quotes text";
-const IF_ENCLOSING: &str = "if they enclose cells, add --quotes enclose";
-const ROW_ABOVE_HEADER: &str = "the line above this header looks like a row; move the header to the top, or put an empty \
-     line below the title";
-
-/// How the input has ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
-    AfterRecord,
-    /// The last row of a table has no line end, so its last cell may be cut off.
-    InStoredCell,
-    /// The same, but that cell is no part of the record.
-    InIgnoredCell,
-}
+const UNKNOWN_ESCAPE: &str =
+    "a cell has a backslash that begins no escape of `mysql -e` or of the COPY of PostgreSQL";
 
 /// A row that is not empty.
 pub(super) struct Row {
@@ -49,32 +36,13 @@ pub(super) struct Table {
     header_text: Vec<u8>,
     separator: u8,
     line_end: &'static str,
-    meaning: Meaning,
+    quoting: Quoting,
     /// The line in which the window begins.
     line: u64,
-    /// Whether the last row has no line end, as in a file that is cut off.
-    is_unended: bool,
-}
-
-/// What is known about the quotes of a table.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Meaning {
-    Given(Quotes),
-    /// They enclose cells, as always with commas and semicolons.
-    Usual,
-    /// The table has tabs, and no quote so far.
-    Open,
-    /// A quote in this line has shown it.
-    Shown(Quotes, u64),
-}
-
-impl Meaning {
-    fn quotes(self) -> Quotes {
-        match self {
-            Meaning::Given(quotes) | Meaning::Shown(quotes, _) => quotes,
-            Meaning::Usual | Meaning::Open => Quotes::Enclose,
-        }
-    }
+    /// The last line of the header, or of the latest row that is not empty.
+    filled_line: u64,
+    has_rows: bool,
+    summary: TableSummary,
 }
 
 impl Table {
@@ -85,9 +53,13 @@ impl Table {
 
         let head = window.ahead();
         let line_end = line_end_at(&head[row.end..]);
-        let line = 1 + count_lines(&head[..row.start], line_end);
-        if header::has_row_above(head, &row, line_end) {
-            return Err(invalid(line, ROW_ABOVE_HEADER));
+        let line = format.header_line.unwrap_or(1 + count_lines(&head[..row.start], line_end));
+        if format.header_line.is_none() && header::has_row_above(head, &row, line_end) {
+            let reason = "the line above this header looks like a row; move the header to the top";
+            return Err(invalid(
+                line,
+                &format!("{reason}, or skip all lines above it with --header-line {line}"),
+            ));
         }
 
         let meaning = match format.quotes {
@@ -96,20 +68,30 @@ impl Table {
             None if row.has_enclosed_cell => Meaning::Shown(Quotes::Enclose, line),
             None => Meaning::Open,
         };
-        let header = Header::new(&row, format).map_err(|reason| invalid(line, &reason))?;
+        let header = Header::new(&row, line, format).map_err(|reason| invalid(line, &reason))?;
+        let quoting = Quoting::new(meaning, row.separator, header.width_min(), line_end);
+        let summary = TableSummary {
+            header_line: line,
+            columns: header.width_min(),
+            are_spaces_removed: header.has_spaces(),
+            ..TableSummary::default()
+        };
 
         let header_text = head[row.start..row.end].to_vec();
+        let line = line + count_lines(&header_text, line_end);
         window.advance(row.end);
         Ok(Table {
-            reader: cells::reader(window, row.separator, meaning.quotes()),
+            reader: reader(window, row.separator, quoting.quotes(), line_end),
             cells: ByteRecord::new(),
             header,
-            line: line + count_lines(&header_text, line_end),
             header_text,
             separator: row.separator,
             line_end,
-            meaning,
-            is_unended: false,
+            quoting,
+            line,
+            filled_line: line,
+            has_rows: false,
+            summary,
         })
     }
 
@@ -117,36 +99,43 @@ impl Table {
     pub(super) fn next(&mut self) -> io::Result<Option<Row>> {
         let mut bytes = 0;
         while let Some(length) = self.read_cells()? {
-            let (line, text) = self.current(length);
-            let is_header = self.header.width() > 1
-                && text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text) == self.header_text;
-            let is_skipped = is_header || self.cells.as_slice().trim_ascii().is_empty();
+            let read = &self.reader.get_ref().ahead()[..length];
+            let (line, text) = row_in(read, self.line, self.line_end);
+            if self.cells.as_slice().trim_ascii().is_empty() {
+                bytes += self.advance(length);
+                continue;
+            }
 
-            if !is_skipped && text.contains(&b'"') {
-                let meaning = self.check_quotes(line, text)?;
-                if self.learn(meaning) {
+            let is_header = self.is_header(line, text).map_err(|reason| invalid(line, &reason))?;
+            if !is_header {
+                let quotes = self.quoting.quotes();
+                self.quoting.check(line, text, &self.cells).map_err(|reason| invalid(line, &reason))?;
+                if self.quoting.quotes() != quotes {
+                    self.rewind();
                     continue;
                 }
-                self.unify_line_breaks();
             }
 
-            self.advance(length);
-            bytes += length as u64;
-            if !is_skipped {
-                return Ok(Some(Row { line, bytes, record: self.header.record(&self.cells) }));
+            self.summary.empty_lines += line.saturating_sub(self.filled_line + 1);
+            self.filled_line = line + count_lines(text, self.line_end);
+            self.summary.may_be_cut_off =
+                !is_header && !read.last().is_some_and(is_line_end) && self.header.stores_last_cell();
+            bytes += self.advance(length);
+            if !is_header {
+                return Ok(Some(Row { line, bytes, record: self.record(line) }));
             }
+            self.summary.repeated_headers += 1;
         }
         Ok(None)
     }
 
     /// Call it after the last row.
-    pub(super) fn ending(&self) -> Ending {
-        if !self.is_unended {
-            Ending::AfterRecord
-        } else if self.header.stores_last_cell() {
-            Ending::InStoredCell
-        } else {
-            Ending::InIgnoredCell
+    pub(super) fn summary(&self) -> TableSummary {
+        let end_line = self.line + count_lines(self.reader.get_ref().ahead(), self.line_end);
+        TableSummary {
+            empty_lines: self.summary.empty_lines + end_line.saturating_sub(self.filled_line + 1),
+            quotes: self.quoting.guess(),
+            ..self.summary.clone()
         }
     }
 
@@ -170,70 +159,48 @@ impl Table {
 
     /// A row that is too long can be many rows after a quote that is text.
     fn read_long_row(&mut self) -> io::Result<Option<usize>> {
-        let (line, text) = self.current(ROW_BYTES_MAX);
+        let (line, text) = row_in(&self.reader.get_ref().ahead()[..ROW_BYTES_MAX], self.line, self.line_end);
         let too_long = format!("the row has more than {} MiB", ROW_BYTES_MAX >> 20);
         if !text.iter().any(is_line_end) {
             return Err(invalid(line, &too_long));
         }
-        if self.meaning != Meaning::Open {
-            return Err(invalid(
-                line,
-                &format!("{too_long}, so probably a quote is never closed; {IF_TEXT}"),
-            ));
-        }
 
-        self.learn(Meaning::Shown(Quotes::Text, line));
+        let unclosed =
+            |advice| invalid(line, &format!("{too_long}, so probably a quote is never closed; {advice}"));
+        self.quoting.check_unclosed(line, text).map_err(unclosed)?;
+        self.rewind();
         self.read_cells()
     }
 
-    /// The line and the text of the row that ends after `length` bytes.
-    fn current(&self, length: usize) -> (u64, &[u8]) {
-        let read = &self.reader.get_ref().ahead()[..length];
-        let (before, text) = read.split_at(read.iter().take_while(|byte| is_line_end(byte)).count());
-        (self.line + count_lines(before, self.line_end), without_line_ends(text))
+    /// Lets the current row be read again, with another meaning of quotes.
+    fn rewind(&mut self) {
+        let window = self.reader.get_mut().take_rewound();
+        self.reader = reader(window, self.separator, self.quoting.quotes(), self.line_end);
     }
 
-    /// Returns what is known after this row.
-    fn check_quotes(&self, line: u64, text: &[u8]) -> io::Result<Meaning> {
-        let both = |enclosing: u64, as_text: u64| {
-            let reason = format!("quotes enclose a cell in line {enclosing}, but are text in line {as_text}");
-            Err(invalid(line, &format!("{reason}; {IF_TEXT}; {IF_ENCLOSING}")))
-        };
-        match self.meaning {
-            Meaning::Shown(Quotes::Text, shown) if self.cells.iter().any(cells::looks_enclosed) => {
-                return both(line, shown);
-            }
-            meaning if meaning.quotes() == Quotes::Text => return Ok(meaning),
-            _ => {}
+    fn is_header(&self, line: u64, text: &[u8]) -> Result<bool, String> {
+        // With one column, the same text can also be a row.
+        if self.header.width() > 1 && text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text) == self.header_text {
+            return Ok(true);
         }
-
-        let found = cells::quotes_of(text, &self.cells);
-        let has_text = found.is_none_or(|found| found.has_bare_quote);
-        match self.meaning {
-            Meaning::Open if has_text => Ok(Meaning::Shown(Quotes::Text, line)),
-            Meaning::Shown(_, shown) if has_text => both(shown, line),
-            _ if found.is_none() => {
-                let reason = "a cell begins with a quote, but does not end with the quote that closes it";
-                Err(invalid(line, &format!("{reason}, or the file is incomplete; {IF_TEXT}")))
-            }
-            Meaning::Given(_) => Ok(self.meaning),
-            _ if cells::looks_like_rows(text, self.separator, self.header.width()) => {
-                let reason = "a cell in quotes has several lines, but each of them looks like a row";
-                Err(invalid(line, &format!("{reason}; {IF_TEXT}; {IF_ENCLOSING}")))
-            }
-            Meaning::Open => Ok(Meaning::Shown(Quotes::Enclose, line)),
-            Meaning::Usual | Meaning::Shown(..) => Ok(self.meaning),
-        }
+        self.header.is_repeated(line, text, &self.cells, !self.has_rows)
     }
 
-    /// Returns whether the current row must be read again.
-    fn learn(&mut self, meaning: Meaning) -> bool {
-        let has_changed = std::mem::replace(&mut self.meaning, meaning).quotes() != meaning.quotes();
-        if has_changed {
-            self.reader =
-                cells::reader(self.reader.get_mut().take_rewound(), self.separator, meaning.quotes());
+    /// Also adds the current row to the summary.
+    fn record(&mut self, line: u64) -> Result<Record, String> {
+        self.has_rows = true;
+        if self.quoting.quotes() == Quotes::Database {
+            self.cells =
+                self.cells.iter().map(cells::unescaped).collect::<Option<_>>().ok_or(UNKNOWN_ESCAPE)?;
+        } else {
+            self.unify_line_breaks();
         }
-        has_changed
+
+        let multiline = self.cells.iter().filter(|cell| cell.iter().any(is_line_end)).count();
+        self.summary.multiline_cells.add(multiline, line);
+        self.summary.padded_keys.add(usize::from(self.header.has_padded_key(&self.cells)), line);
+        self.summary.is_first_column_left_out |= self.header.leaves_out_first_cell(&self.cells);
+        self.header.record(&self.cells)
     }
 
     /// A program that changes the line ends of a file also changes those in its cells.
@@ -248,21 +215,36 @@ impl Table {
         self.cells = self.cells.iter().map(unified).collect();
     }
 
-    fn advance(&mut self, length: usize) {
-        let read = &self.reader.get_ref().ahead()[..length];
-        self.line += count_lines(read, self.line_end);
-        self.is_unended = !read.last().is_some_and(is_line_end);
+    /// Ends the current row, and returns its length.
+    fn advance(&mut self, length: usize) -> u64 {
+        self.line += count_lines(&self.reader.get_ref().ahead()[..length], self.line_end);
         self.reader.get_mut().advance(length);
+        length as u64
     }
 }
 
-/// Also reads the line end of the header. Below a title, it reads the next line too.
+fn reader(window: Window, separator: u8, quotes: Quotes, line_end: &str) -> Reader<Window> {
+    let mut builder = cells::reader_builder(separator, quotes);
+    // MySQL does not escape a CR in a cell.
+    if quotes == Quotes::Database && line_end == "\n" {
+        builder.terminator(Terminator::Any(b'\n'));
+    }
+    builder.from_reader(window)
+}
+
+/// The line and the text of the row in `read`, which begins in `line`, perhaps with empty lines.
+fn row_in<'a>(read: &'a [u8], line: u64, line_end: &str) -> (u64, &'a [u8]) {
+    let (before, text) = read.split_at(read.iter().take_while(|byte| is_line_end(byte)).count());
+    (line + count_lines(before, line_end), without_line_ends(text))
+}
+
+/// Also reads the line end of the header.
 fn read_header(window: &mut Window, format: &RowFormat) -> io::Result<Candidate> {
     loop {
         let is_last = !window.fill()? || window.ahead().len() >= HEAD_BYTES_MAX;
         let head = window.ahead();
         match header::find(head, format) {
-            Some(row) if is_last || is_enough_after(&row, &head[row.end..]) => return Ok(row),
+            Some(row) if is_last || head[row.end..].iter().any(|byte| *byte != b'\r') => return Ok(row),
             None if is_last => {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, header::not_found(head, format)));
             }
@@ -271,24 +253,8 @@ fn read_header(window: &mut Window, format: &RowFormat) -> io::Result<Candidate>
     }
 }
 
-fn is_enough_after(header: &Candidate, after: &[u8]) -> bool {
-    if header.start <= BYTE_ORDER_MARK.len() {
-        return after.iter().any(|byte| *byte != b'\r');
-    }
-    has_whole_line(after)
-}
-
 fn has_whole_line(text: &[u8]) -> bool {
     text.iter().skip_while(|byte| is_line_end(byte)).any(is_line_end)
-}
-
-fn line_end_at(text: &[u8]) -> &'static str {
-    match text {
-        // Python on Windows can add a second CR.
-        [b'\r', b'\n', ..] | [b'\r', b'\r', b'\n', ..] => "\r\n",
-        [b'\r', ..] => "\r",
-        _ => "\n",
-    }
 }
 
 fn count_lines(text: &[u8], line_end: &str) -> u64 {

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::*;
 
 fn format(value: Option<&str>, quotes: Option<Quotes>) -> RowFormat {
-    RowFormat { key: "p/{sku}".parse().unwrap(), value: value.map(str::to_owned), quotes }
+    RowFormat { key: "p/{sku}".parse().unwrap(), value: value.map(str::to_owned), header_line: None, quotes }
 }
 
 /// A line `LINE KEY VALUE` for each row, up to the first error.
@@ -47,7 +47,8 @@ fn each_way_to_save_a_table_gives_the_same_records() {
         format!("sep=|\nCatalog||\n||\n{clean}||\n \n"),
         clean.replace("sku|name|price", " sku | name |\"price\""),
         clean.replace("|name|", "| name| ").replace("|1e5", "| 1e5").replace("||", "| | "),
-        format!("Exported|2027-01-01|08:00\n{clean}"),
+        format!("Exported|2027-01-01|08:00\n\n{clean}"),
+        clean.replace("1e5\n", "1e5\n\u{feff}\"SKU\"|\"Name\"|price|\n"),
         clean.replace("price\n", "price||\n").replace("1e5", "1e5||"),
         clean.replace("1e5\n", "1e5\n\u{feff}sku|name|price\n"),
     ];
@@ -86,9 +87,9 @@ fn an_ambiguous_table_is_refused_unless_the_meaning_of_its_quotes_is_given() {
     for (text, reason, rows_as_text) in [
         ("sku\tname\na\t\"big\nb\tpipe 5\"\n", "line 2: a cell in quotes has several lines", 2),
         ("sku,name,x\na,\"big,1\nb,c,2\nd,5\",3\n", "line 2: a cell in quotes has several lines", 3),
-        ("sku,name\nA-1,\"big\nBC-20,pipe 5\"\n", "line 2: a cell in quotes has several lines", 2),
+        ("sku\tname\t\na\t\"big\t\nb\tc\nd\t5\"\n", "line 2: a cell in quotes has several lines", 3),
         (
-            "sku\tname\na\t\"x\"\nb\t5\"\n",
+            "sku\tname\na\t\"x\"\"\"\nb\t5\"\n",
             "line 3: quotes enclose a cell in line 2, but are text in line 3",
             2,
         ),
@@ -106,6 +107,97 @@ fn an_ambiguous_table_is_refused_unless_the_meaning_of_its_quotes_is_given() {
 }
 
 #[test]
+fn a_cell_of_a_database_or_of_spark_is_refused_with_the_option_that_reads_it() {
+    for (separator, cell, quotes, meant) in [
+        ('\t', r#""Best""#, Quotes::Database, r#""Best""#),
+        ('\t', r"C:\\data", Quotes::Database, r"C:\data"),
+        ('\t', "5\"\\tone\r\\ntwo", Quotes::Database, "5\"\tone\r\ntwo"),
+        ('\t', r"\N", Quotes::Database, ""),
+        ('\t', r"C:\temp", Quotes::Text, r"C:\temp"),
+        ('\t', r#""""#, Quotes::Escaped, ""),
+        ('\t', r#""{\"size\":5}""#, Quotes::Escaped, r#"{"size":5}"#),
+        (',', r#""{\"size\":5}""#, Quotes::Escaped, r#"{"size":5}"#),
+        (',', r#""5\"""#, Quotes::Escaped, r#"5""#),
+        (',', r#""a\",b""#, Quotes::Escaped, r#"a",b"#),
+        (',', r#""a, C:\\data""#, Quotes::Escaped, r"a, C:\data"),
+    ] {
+        let text = format!("sku{separator}name\na{separator}{cell}\n");
+        let read_with = |quotes| read(io::Cursor::new(text.clone()), format(Some("name"), quotes));
+        let refusal = read_with(None).unwrap_err();
+        assert!(refusal.contains(&format!("--quotes {}", quotes.as_str())), "{cell}: {refusal}");
+        assert_eq!(read_with(Some(quotes)).unwrap(), [format!("2 p/a {meant}")]);
+    }
+
+    assert!(names("sku\tname\na\tC:\\data\n", Some(Quotes::Database)).is_err());
+    assert!(names("sku,name\na,\"b\\nc\"\n", Some(Quotes::Escaped)).is_err());
+}
+
+#[test]
+fn a_cell_that_has_only_one_meaning_decides_for_the_later_ones() {
+    for (text, expected) in [
+        ("sku\tname\na\tC:\\data\nb\tC:\\temp\n", "3 p/b C:\\temp"),
+        ("sku\tname\r\na\t\"Chair, oak\"\r\nb\t\"C:\\temp\"\r\n", "3 p/b C:\\temp"),
+        ("sku,name\na,\"5\"\"\"\nb,\"\\\\host\"\n", "3 p/b \\\\host"),
+    ] {
+        assert_eq!(names(text, None).unwrap()[1], expected);
+    }
+}
+
+#[test]
+fn a_second_line_that_can_be_the_header_is_refused_with_both_numbers() {
+    let with_header = |text: &'static str, header_line| {
+        read(Trickle(io::Cursor::new(text.into())), RowFormat { header_line, ..format(None, None) })
+    };
+    for (text, line, row) in [
+        ("Sales by region, sku\nsku,n\na,3\n", 2, r#"3 p/a {"sku":"a","n":"3"}"#),
+        ("SKU,North\r\n\r\nsku,n\r\na,3\r\n", 3, r#"4 p/a {"sku":"a","n":"3"}"#),
+        ("SKU\nReport\nsku;n\na;3\n", 3, r#"4 p/a {"sku":"a","n":"3"}"#),
+        ("Sales, sku\nsku;n,m\na;3,5\n", 2, r#"3 p/a {"sku":"a","n,m":"3,5"}"#),
+        ("sku\rsku\ra\r", 2, r#"3 p/a {"sku":"a"}"#),
+    ] {
+        let refusal = with_header(text, None).unwrap_err();
+        assert!(refusal.contains(&format!("if line 1 is a title, add --header-line {line}")), "{refusal}");
+        assert_eq!(with_header(text, Some(line)).unwrap(), [row]);
+    }
+
+    assert_eq!(with_header("sku,n\nsku,3\n", Some(1)).unwrap().len(), 1);
+    assert_eq!(with_header("1,a\nsku,n\nb,3\n", Some(2)).unwrap().len(), 1);
+    assert!(with_header("\nsku,n\n", Some(1)).unwrap_err().starts_with("line 1 is no header with `sku`"));
+    for header_line in [None, Some(1)] {
+        let refusal = with_header("sku,a,b\n1,2,3\nsku,b,a\n4,5,6\n", header_line).unwrap_err();
+        assert!(refusal.starts_with("line 3: it has the columns of line 1 in another order"), "{refusal}");
+    }
+}
+
+#[test]
+fn the_summary_names_each_guess_and_counts_each_line_without_a_record() {
+    let clean = "header in line 1 with 2 columns, 0 lines skipped, 0 cells with several lines";
+    for (text, expected) in [
+        ("sku,name\na,b\n", clean.to_owned()),
+        (
+            "Title\n\nsku,name\n\na,\"b\nc\"\n,\nsku,name\nd,e\n\n",
+            "header in line 3 with 2 columns, 6 lines skipped (2 above the header, 3 empty, 1 like the header), 1 cell \
+             with several lines (first in line 5)"
+                .to_owned(),
+        ),
+        (",sku\n0,a\n", format!("{clean}; the first column has no name, and is left out")),
+        ("name, sku\na, b\n", format!("{clean}; the space after each separator is left out")),
+        ("sku\tname\na\t5\"\n", format!("{clean}; read as with --quotes text, because of line 2")),
+        ("sku,name\na ,b\n", format!("{clean}; 1 key with spaces around a cell (first in line 2)")),
+        ("sku,name\na,b", format!("{clean}; the last row has no line end, and may be cut off")),
+    ] {
+        for line_end in ["\n", "\r\n", "\r"] {
+            let source = io::Cursor::new(text.replace('\n', line_end));
+            let mut table = Table::open(Box::new(source), format(None, None)).unwrap();
+            while let Some(row) = table.next().unwrap() {
+                row.record.unwrap();
+            }
+            assert_eq!(table.summary().text(), expected, "{line_end:?}");
+        }
+    }
+}
+
+#[test]
 fn lines_of_a_cell_are_no_rows_just_because_they_have_commas() {
     for text in ["sku,name\n1,\"Main St\nBerlin,DE\"\n", "sku,name\nLamp,\"Nice\nWell, yes\"\n"] {
         assert_eq!(names(text, None).unwrap().len(), 1);
@@ -115,13 +207,13 @@ fn lines_of_a_cell_are_no_rows_just_because_they_have_commas() {
 #[test]
 fn a_wrong_table_is_refused_with_its_line_and_the_cause() {
     for (text, reason) in [
-        (&b"sku,name\na,b\nc,d,\n"[..], "line 3: the row has 3 cells, but the header has 2"),
+        (&b"sku,name\na,b\nc,d,\n"[..], "line 3: the row has 3 cells, but the header in line 1 has 2"),
         (b"sku,name\na\n", "line 2: the row has 1 cell, but"),
         (b"sku,name\n,b\n", "line 2: column `sku` is empty"),
         (b"sku,name\na,\"Best\" lamp\n", "line 2: a cell begins with a quote, but does not end"),
         (b"sku,name\na,\"cut\noff", "line 2: a cell begins with a quote, but does not end"),
         (b"sku,name\na,M\xfcller\n", "line 2: the text is not UTF-8"),
-        (b",sku\n0,a\n", "line 2: column 1 has text, but no name"),
+        (b"sku,,name\na,0,b\n", "line 2: column 2 has text, but no name"),
         (b"1,a\n2,\"b, c\"\nsku,name\n3,d\n", "line 3: the line above this header looks like a row"),
         (b"1,a\nsku,name\n", "line 2: the line above this header looks like a row"),
         (b"sku, name\n1, \"a\"\n", "line 2: a cell in quotes has a space before it"),
@@ -169,7 +261,7 @@ proptest! {
 
         let read_with = |quotes| read(io::Cursor::new(text.clone()), format(None, quotes));
         let found = match read_with(None) {
-            Err(reason) if reason.contains("looks like a row") => read_with(Some(Quotes::Enclose)),
+            Err(reason) if reason.contains("--quotes enclose") => read_with(Some(Quotes::Enclose)),
             found => found,
         };
         let cells_of = |row: &String| {
