@@ -419,6 +419,7 @@ impl Kv {
         // has expired since and another client holds the lock.
         let elapsed_ms =
             options.id.map_or(0, |id| self.sender.ids().next().wall_ms().saturating_sub(id.wall_ms()));
+        let ttl = ttl.restarted();
         let until = Instant::now() + ttl.duration().saturating_sub(Duration::from_millis(elapsed_ms));
 
         let written =

@@ -221,7 +221,7 @@ impl Transaction {
     /// Like [`Transaction::put`], for a value that is deleted after its time to live.
     pub fn put_with_ttl(&self, key: impl AsRef<[u8]>, value: impl Into<Value>, ttl: Ttl) {
         let key = Key::copy_from_slice(key.as_ref());
-        let put = Mutation::PutWithTtl { key: key.clone(), value: value.into(), ttl };
+        let put = Mutation::PutWithTtl { key: key.clone(), value: value.into(), ttl: ttl.restarted() };
         self.run.locked().changes.insert(key, put);
     }
 

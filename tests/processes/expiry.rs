@@ -4,12 +4,21 @@
 
 use std::time::Duration;
 
+use quorate::backup::file::sha256;
+use quorate::env::clock::Clock;
 use tokio::time::{Instant, sleep};
 
 use crate::support::{Rig, SMALL_LOG, run, try_run, until};
 
 async fn is_gone(nodes: &str, key: &str) -> bool {
     matches!(try_run(nodes, &format!("get {key}")).await, Err((4, _)))
+}
+
+/// The whole time to live of a key and its rest, in seconds.
+async fn times_of(nodes: &str, key: &str) -> (u64, u64) {
+    let read: serde_json::Value =
+        serde_json::from_str(&run(nodes, &format!("get {key} -o json")).await).unwrap();
+    (read["ttl_s"].as_u64().unwrap(), read["ttl_left_ms"].as_u64().unwrap() / 1_000)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -102,8 +111,45 @@ async fn a_restore_revives_no_session_and_outlasts_the_locks_of_the_lost_cluster
     assert!(lost_at.elapsed() >= Duration::from_secs(6));
     assert!(is_gone(nodes, "short").await);
 
-    let long: serde_json::Value = serde_json::from_str(&run(nodes, "scan -o json").await).unwrap();
-    assert!((3_300..=3_594).contains(&long["ttl_s"].as_u64().unwrap()), "{long}");
+    let (whole_s, left_s) = times_of(nodes, "long").await;
+    assert!(whole_s == 3_600 && (3_300..=3_594).contains(&left_s), "{left_s} of {whole_s} s");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_and_a_restore_keep_the_end_and_the_whole_time_of_a_key() {
+    let (rig, directory) = (Rig::start_nodes(1, &[]).await, tempfile::tempdir().unwrap());
+    let (nodes, place) = (&rig.endpoints(), directory.path().display());
+    let now_s = Clock::system().wall_ms() / 1_000;
+    let line =
+        |key, end_s| format!(r#"{{"key":"{key}","ttl_end_unix_s":{end_s},"ttl_s":7200,"value":"1"}}"#) + "\n";
+    let valid = line("session", now_s + 1_000);
+    std::fs::write(directory.path().join("old.jsonl"), line("ended", now_s - 1) + &valid).unwrap();
+    let check_session = async |left_s_max: u64| {
+        let (whole_s, left_s) = times_of(nodes, "session").await;
+        assert!(
+            whole_s == 7_200 && (left_s_max - 300..=left_s_max).contains(&left_s),
+            "{left_s} of {whole_s} s"
+        );
+    };
+
+    run(nodes, &format!("import {place}/old.jsonl")).await;
+    check_session(1_002).await;
+    assert_eq!(run(nodes, "export").await, valid);
+    run(nodes, &format!("backup create {place}/backups")).await;
+    let verified = run(nodes, &format!("backup verify {place}/backups")).await;
+    assert!(verified.starts_with(&sha256(valid.as_bytes())), "{verified}");
+
+    for (option, left_s_max) in [("--keep-expired", 7_200), ("--again", 1_003)] {
+        run(nodes, "delete session").await;
+        run(nodes, &format!("restore {place}/backups {option}")).await;
+        check_session(left_s_max).await;
+        assert_eq!(run(nodes, "export").await, valid, "{option}");
+    }
+    run(nodes, "add session 1").await;
+    check_session(7_200).await;
+
+    run(nodes, &format!("import {place}/old.jsonl --keep-expired")).await;
+    assert!(times_of(nodes, "ended").await.1 > 6_900);
 }
 
 #[tokio::test(flavor = "multi_thread")]

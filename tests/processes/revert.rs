@@ -100,8 +100,9 @@ async fn locks_stay_and_a_long_time_to_live_gets_its_rest() {
     run(node, "cas held mine --expect-absent --ttl 10m").await;
     assert_eq!(json(node, &format!("revert --all --yes --to {to}")).await["short_lived"], 2);
     assert_eq!(run(node, "scan --keys-only").await, "held\nsession\n");
-    let rest_s = json(node, "get session").await["ttl_s"].as_u64().unwrap();
-    assert!((3_000..=3_300).contains(&rest_s), "{rest_s}");
+    let session = json(node, "get session").await;
+    assert_eq!(session["ttl_s"], 3_600);
+    assert!((3_000_000..=3_301_000).contains(&session["ttl_left_ms"].as_u64().unwrap()), "{session}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

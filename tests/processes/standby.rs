@@ -169,7 +169,7 @@ async fn keys(kv: &Kv, read: ReadKind) -> BTreeMap<Key, (Option<Value>, Option<T
     let pages: Vec<_> = kv.scan(scan).try_collect().await.unwrap();
     let versions = pages.into_iter().flat_map(|mut page| page.take_versions());
     let native = versions.filter(|one| is_copied(&one.key) && in_etcd_keyspace(&one.key).is_none());
-    native.map(|one| (one.key, (one.value, one.ttl))).collect()
+    native.map(|one| (one.key, (one.value, one.ttl.map(|ttl| ttl.copied(one.version).in_full())))).collect()
 }
 
 fn signal(child: &Child, signal: Signal) {

@@ -270,7 +270,10 @@ async fn differences(kv: &Kv, admin: &Admin, state: &Reported) -> Result<Vec<Str
 /// A key with a time to live can end earlier in the standby.
 fn is_copy(here: Option<&KeyVersion>, there: Option<&KeyVersion>) -> bool {
     match (here, there) {
-        (Some(here), Some(there)) => here.value == there.value && here.ttl == there.ttl,
+        (Some(here), Some(there)) => {
+            here.value == there.value
+                && here.ttl.map(|ttl| ttl.seconds()) == there.ttl.map(|ttl| ttl.seconds())
+        }
         (None, Some(there)) => there.value.is_none() || there.ttl.is_some(),
         (here, None) => here.is_none(),
     }

@@ -66,6 +66,20 @@ pub struct Versioned {
     /// shard gets a new leader or has no majority meanwhile.
     #[prost(uint64, tag = "4")]
     pub ttl_left_ms: u64,
+    /// Set if the value is a copy with a time to live.
+    #[prost(message, optional, tag = "5")]
+    pub ttl_origin: ::core::option::Option<TtlOrigin>,
+}
+/// A restore, a revert, a standby or an import has stored a copy of a value with a time to live. The copy ends when the original
+/// would have ended, but a renewal gives it the whole time.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TtlOrigin {
+    /// The part of the time to live that had passed when the copy was stored, in seconds.
+    #[prost(uint32, tag = "1")]
+    pub passed_s: u32,
+    /// When the original was written, in seconds since 1970. Only exports use it. 0: unknown.
+    #[prost(uint32, tag = "2")]
+    pub began_unix_s: u32,
 }
 /// A key with its newest version.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -82,6 +96,9 @@ pub struct KeyValue {
     /// The time to live with which the value was stored, in seconds. 0: none.
     #[prost(uint32, tag = "4")]
     pub ttl_s: u32,
+    /// Set if the value is a copy with a time to live.
+    #[prost(message, optional, tag = "5")]
+    pub ttl_origin: ::core::option::Option<TtlOrigin>,
 }
 /// The keys from start (included) to end (excluded).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -368,6 +385,10 @@ pub mod operation {
         /// The time to live in seconds; at least 1.
         #[prost(uint32, tag = "3")]
         pub ttl_s: u32,
+        /// For a copy. Then ttl_s is the time that is left, and reads return the sum of ttl_s and passed_s. Ignored until all
+        /// nodes have a version that supports it.
+        #[prost(message, optional, tag = "4")]
+        pub ttl_origin: ::core::option::Option<super::TtlOrigin>,
     }
     /// Like Add, for a counter that ends after a fixed time, as for a rate limit. Only a new counter gets the time to live.
     /// An existing key keeps its end, or stays without one. The time counts in full seconds of the clock, so the counter can
@@ -575,6 +596,9 @@ pub struct KeyVersion {
     /// The time to live with which the value was stored, in seconds. 0: none.
     #[prost(uint32, tag = "4")]
     pub ttl_s: u32,
+    /// Set if the value is a copy with a time to live.
+    #[prost(message, optional, tag = "5")]
+    pub ttl_origin: ::core::option::Option<TtlOrigin>,
 }
 /// Watches keys. In a hash keyspace, the right to read the whole keyspace is needed.
 #[derive(Clone, PartialEq, ::prost::Message)]

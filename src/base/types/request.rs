@@ -291,6 +291,18 @@ impl Mutation {
         matches!(self, Mutation::PutWithTtl { .. } | Mutation::AddWithTtl { .. })
     }
 
+    /// Whether it stores a copy, whose time to live has an origin.
+    pub fn has_ttl_origin(&self) -> bool {
+        matches!(self, Mutation::PutWithTtl { ttl, .. } if ttl.origin().is_some())
+    }
+
+    /// Leaves the key its end, but not its whole time to live. Earlier releases store a copy in this way.
+    pub fn remove_ttl_origin(&mut self) {
+        if let Mutation::PutWithTtl { ttl, .. } = self {
+            *ttl = ttl.shortened();
+        }
+    }
+
     /// Whether it adds to a number.
     pub fn adds(&self) -> bool {
         matches!(self, Mutation::Add { .. } | Mutation::AddWithTtl { .. })
@@ -396,6 +408,13 @@ impl Write {
         }
     }
 
+    pub fn operations_mut(&mut self) -> &mut [Mutation] {
+        match &mut self.kind {
+            WriteKind::Keys { operations, .. } | WriteKind::WithRanges { operations, .. } => operations,
+            WriteKind::Range { .. } => &mut [],
+        }
+    }
+
     /// The conditions on single keys, each with its number among all requirements.
     pub fn conditions(&self) -> impl Iterator<Item = (u32, &KeyCondition)> {
         let plain: &[KeyCondition] =
@@ -476,7 +495,7 @@ impl StoredValue {
     /// the key exists longer if its shard gets a new leader or has no majority meanwhile.
     pub fn time_left(&self, now: Timestamp) -> Option<Duration> {
         let age = Duration::from_millis(now.wall_ms().saturating_sub(self.version.wall_ms()));
-        self.ttl.map(|ttl| ttl.duration().saturating_sub(age))
+        self.ttl.map(|ttl| ttl.lifetime().saturating_sub(age))
     }
 }
 

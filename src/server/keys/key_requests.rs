@@ -12,10 +12,11 @@ use std::collections::BTreeMap;
 use std::future::{pending, ready};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all, try_join_all};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::convert::kv::check_batch_answer;
@@ -29,7 +30,8 @@ use quorate_base::env::tasks::{maybe_preempt, offload};
 use quorate_base::injected::is_injected;
 use quorate_base::types::keyspace::is_inside_whole;
 use quorate_base::types::node::DiskSpace;
-use quorate_base::types::request::{ReadKind, Write, WriteAnswer};
+use quorate_base::types::report::AFTER_0_11_FEATURE_LEVEL;
+use quorate_base::types::request::{Mutation, ReadKind, Write, WriteAnswer};
 use quorate_base::types::rights::KeyAccess;
 use quorate_base::types::{Key, KeyRange, RequestId, ShardId, Timestamp, number};
 use quorate_client::batch_read::BatchRead;
@@ -52,6 +54,8 @@ use crate::request::repeat::{Repeatable, repeat};
 
 /// Attempts of a batch read before it delays writes of its keys.
 const ATTEMPTS_WITHOUT_DELAY: usize = 2;
+/// Nodes report every second.
+const FEATURE_LEVEL_WAIT: Duration = Duration::from_secs(5);
 
 /// Answers a request for stored keys if the caller has the right.
 pub(crate) fn serve_keys<'a>(
@@ -100,7 +104,14 @@ pub(crate) fn serve_authorized<'a>(
     Box::pin(async move {
         // In this order, the request is dropped first, so that a write which has ended does not count.
         let _waiting = waiting;
-        let request = request;
+        let mut request = request;
+        if let KeyRequest::Write(write) = &mut request
+            && write.operations().iter().any(Mutation::has_ttl_origin)
+            && !all_store_ttl_origins(host, context.until).boxed().await
+        {
+            write.operations_mut().iter_mut().for_each(Mutation::remove_ttl_origin);
+        }
+
         let lost = host.readiness.majority_lost(|| check_majority(host, &request));
         let response = repeat(repeatable, context, lost, || attempt(host, &request, context)).await?;
 
@@ -114,6 +125,16 @@ pub(crate) fn serve_authorized<'a>(
             _ => Ok(response),
         }
     })
+}
+
+/// A restore often follows the start of a new cluster, whose nodes learn their feature level only with the first reports.
+async fn all_store_ttl_origins(host: &Host, deadline: Instant) -> bool {
+    let members = &host.cluster.members;
+    let until = Instant::now() + FEATURE_LEVEL_WAIT.min((deadline - Instant::now()) / 2);
+    while members.feature_level() == 0 && Instant::now() < until {
+        sleep(FEATURE_LEVEL_WAIT / 100).await;
+    }
+    members.all_support(AFTER_0_11_FEATURE_LEVEL)
 }
 
 /// Refuses a request that the cluster cannot answer now.

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
-use quorate_base::types::request::{Mutation, Write, WriteKind};
+use quorate_base::types::request::{Mutation, Write};
 
 use crate::memory::budget::{Budget, Claim};
 
@@ -41,11 +41,7 @@ impl Waiting {
     /// The same for a write that counts as long as any clone of its first value exists.
     pub(crate) fn for_write(budget: &Budget, write: &mut Write) -> Option<Waiting> {
         let waiting = Waiting::new(budget, write.bytes())?;
-        let operations = match &mut write.kind {
-            WriteKind::Keys { operations, .. } | WriteKind::WithRanges { operations, .. } => operations,
-            WriteKind::Range { .. } => return None,
-        };
-        let value = operations.iter_mut().find_map(|operation| match operation {
+        let value = write.operations_mut().iter_mut().find_map(|operation| match operation {
             Mutation::Put { value, .. } | Mutation::PutWithTtl { value, .. } => Some(value),
             Mutation::Delete { .. } | Mutation::Add { .. } | Mutation::AddWithTtl { .. } => None,
         })?;
@@ -79,6 +75,7 @@ mod tests {
     use quorate_base::types::RequestId;
 
     use super::*;
+    use quorate_base::types::request::WriteKind;
 
     #[test]
     fn a_write_counts_from_the_end_of_its_caller_until_it_leaves_its_queue() {

@@ -7,6 +7,7 @@
 
 use bytes::{Buf, Bytes};
 
+use quorate_base::types::ttl::{TTL_BYTES, TTL_WITH_ORIGIN_BYTES};
 use quorate_base::types::{RequestId, Timestamp, Ttl, Value};
 
 use crate::machine::MachineError;
@@ -20,11 +21,12 @@ const TOMBSTONE: u8 = 1 << 1;
 const CHUNKED: u8 = 1 << 2;
 const COMMAND_TIMESTAMP: u8 = 1 << 3;
 const TTL: u8 = 1 << 4;
-const KNOWN_FLAGS: u8 = VALUE | TOMBSTONE | CHUNKED | COMMAND_TIMESTAMP | TTL;
+/// With [`TTL`]: the time to live has an origin.
+const TTL_ORIGIN: u8 = 1 << 5;
+const KNOWN_FLAGS: u8 = VALUE | TOMBSTONE | CHUNKED | COMMAND_TIMESTAMP | TTL | TTL_ORIGIN;
 
 /// Longest encoded version without its value and its time to live, in bytes.
 pub(crate) const HEADER_BYTES_MAX: usize = 1 + 1 + 8 + 8 + 16;
-pub(crate) const TTL_BYTES: usize = 4;
 
 /// The write that created a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,16 +70,17 @@ impl Version {
             Content::Tombstone => (TOMBSTONE, &[]),
         };
         let own_command = self.author.command != self.author.timestamp;
+        let ttl_flags = self.ttl.map_or(0, |ttl| TTL | ttl.origin().map_or(0, |_| TTL_ORIGIN));
         let mut out = Vec::with_capacity(HEADER_BYTES_MAX + 8 + tail.len());
         out.push(FORMAT);
-        out.push(flag | if own_command { COMMAND_TIMESTAMP } else { 0 } | self.ttl.map_or(0, |_| TTL));
+        out.push(flag | if own_command { COMMAND_TIMESTAMP } else { 0 } | ttl_flags);
         out.extend_from_slice(&self.author.timestamp.0.to_be_bytes());
         if own_command {
             out.extend_from_slice(&self.author.command.0.to_be_bytes());
         }
         out.extend_from_slice(&self.author.request.0);
         if let Some(ttl) = self.ttl {
-            out.extend_from_slice(&ttl.seconds().to_be_bytes());
+            out.extend(ttl.to_bytes());
         }
         if let Content::Chunked { chunks, bytes } = &self.content {
             out.extend_from_slice(&chunks.to_be_bytes());
@@ -135,9 +138,10 @@ impl Header {
         let (request, mut rest) = rest.split_first_chunk::<16>().ok_or_else(short)?;
         let mut ttl = None;
         if flags & TTL != 0 {
-            let (seconds, after) = rest.split_first_chunk::<TTL_BYTES>().ok_or_else(short)?;
-            let is_zero = || MachineError("a stored version has the time to live 0".to_owned());
-            (ttl, rest) = (Some(Ttl::from_seconds(u32::from_be_bytes(*seconds)).ok_or_else(is_zero)?), after);
+            let length = if flags & TTL_ORIGIN != 0 { TTL_WITH_ORIGIN_BYTES } else { TTL_BYTES };
+            let stored = rest.split_off(..length).ok_or_else(short)?;
+            let invalid = || MachineError("a stored version has an invalid time to live".to_owned());
+            ttl = Some(Ttl::from_bytes(stored).ok_or_else(invalid)?);
         }
         Ok(Header {
             author: Author { timestamp: own, command, request: RequestId(*request) },
@@ -222,7 +226,10 @@ mod tests {
     fn a_cut_record_or_an_unknown_format_or_flag_returns_an_error() {
         let author = Author { timestamp: Timestamp(2), command: Timestamp(1), request: RequestId([9; 16]) };
         let content = Content::Chunked { chunks: 2, bytes: 100_000 };
-        let whole = Version { author, content, ttl: Ttl::from_seconds(5) }.encode();
+        let ttl = Ttl::from_seconds(5).map(|ttl| ttl.copied(Timestamp::from_wall(7_000)));
+        let version = Version { author, content, ttl };
+        let whole = version.encode();
+        assert_eq!(Version::decode(whole.clone().into()).unwrap(), version);
 
         let cut = (0..whole.len()).map(|length| whole[..length].to_vec());
         let unknown = [[FORMAT + 1, whole[1]], [FORMAT, whole[1] | !KNOWN_FLAGS]];

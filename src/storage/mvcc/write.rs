@@ -10,7 +10,7 @@ use quorate_base::types::{Timestamp, Ttl};
 use crate::engine::Overlay;
 use crate::engine::overlay::View;
 use crate::machine::MachineError;
-use crate::mvcc::version::{Author, Content, HEADER_BYTES_MAX, Header, TTL_BYTES, Version};
+use crate::mvcc::version::{Author, Content, HEADER_BYTES_MAX, Header, Version};
 
 /// The newest version of a key, read before a write.
 pub struct Current<'k> {
@@ -76,7 +76,7 @@ impl<'k> Current<'k> {
 
     /// Stores a value. Long values are stored in chunks.
     pub fn put(self, overlay: &mut Overlay<'_>, author: Author, value: &Bytes, ttl: Option<Ttl>) {
-        let ttl_bytes = if ttl.is_some() { TTL_BYTES } else { 0 };
+        let ttl_bytes = ttl.map_or(0, Ttl::stored_bytes);
         let record_bytes_max = STORED_BYTES_MAX - HEADER_BYTES_MAX - ttl_bytes;
         let fits = self.location.len() + value.len() <= record_bytes_max;
         let content = if fits {

@@ -138,7 +138,7 @@ impl Applier<'_> {
             }
             Mutation::Delete { .. } => Ok(Change::Delete),
             Mutation::Add { key, amount } => {
-                let ttl = self.current(key)?.ttl();
+                let ttl = self.current(key)?.ttl().map(|ttl| ttl.restarted());
                 self.sum(key, *amount)?.map(|sum| Change::put(sum, ttl))
             }
             Mutation::AddWithTtl { key, amount, ttl } => {

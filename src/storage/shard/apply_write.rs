@@ -242,7 +242,7 @@ impl Applier<'_> {
                 Mutation::PutWithTtl { value, ttl, .. } => (Some(value.clone()), Some(*ttl)),
                 Mutation::Delete { .. } => (None, None),
                 Mutation::Add { amount, .. } => match self.sum(key, *amount)? {
-                    Ok(sum) => (Some(sum), current.ttl()),
+                    Ok(sum) => (Some(sum), current.ttl().map(Ttl::restarted)),
                     Err(reason) => return Ok(Err((key, reason))),
                 },
                 Mutation::AddWithTtl { amount, ttl, .. } => {

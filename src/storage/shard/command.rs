@@ -56,6 +56,10 @@ pub mod kind {
     pub const BOUNDED_WRITES: u8 = 19;
     /// The same for steps of writes to several shards.
     pub const BOUNDED_STEPS: u8 = 20;
+    /// Client writes of which some have a time to live with an origin.
+    pub const COPYING_WRITES: u8 = 21;
+    /// The same for steps of writes to several shards.
+    pub const COPYING_STEPS: u8 = 22;
 }
 
 const FORMAT: u8 = 1;
@@ -131,6 +135,14 @@ impl Body {
         let counts = |operation: &Mutation| matches!(operation, Mutation::AddWithTtl { .. });
         match self {
             // Only an unknown kind makes an earlier release ask for an upgrade.
+            Body::Writes(writes)
+                if writes.iter().flat_map(Write::operations).any(Mutation::has_ttl_origin) =>
+            {
+                kind::COPYING_WRITES
+            }
+            Body::Steps(steps) if steps.iter().flat_map(Step::operations).any(Mutation::has_ttl_origin) => {
+                kind::COPYING_STEPS
+            }
             Body::Writes(writes) if writes.iter().any(Write::has_bounds) => kind::BOUNDED_WRITES,
             Body::Steps(steps) if steps.iter().filter_map(Step::part).any(Part::has_bounds) => {
                 kind::BOUNDED_STEPS
@@ -247,7 +259,8 @@ impl Command {
                 | kind::ADDING_WRITES
                 | kind::EXPIRING_WRITES
                 | kind::COUNTING_WRITES
-                | kind::BOUNDED_WRITES,
+                | kind::BOUNDED_WRITES
+                | kind::COPYING_WRITES,
             ) => Body::Writes(value::decode_fields("the writes of a command", body)?),
             (
                 FORMAT,
@@ -256,7 +269,8 @@ impl Command {
                 | kind::COUNTING_STEPS
                 | kind::HISTORY_KEEPING_STEPS
                 | kind::PROTECTING_STEPS
-                | kind::BOUNDED_STEPS,
+                | kind::BOUNDED_STEPS
+                | kind::COPYING_STEPS,
             ) => Body::Steps(value::decode_fields("the steps of a command", body)?),
             (FORMAT, kind::SPLIT) => Body::Split(value::decode_fields("a split", body)?),
             (FORMAT, kind::CORRECT_SIZE) => {
@@ -303,7 +317,7 @@ fn of_newer_program(format: u8, kind: u8) -> MachineError {
         kind::WRITE,
         kind::COUNTING_STEPS,
         kind::SPLIT,
-        kind::BOUNDED_STEPS
+        kind::COPYING_STEPS
     ))
 }
 
@@ -361,7 +375,7 @@ impl Answer {
 mod tests {
     use quorate_base::types::request::{KeyCondition, Mutation, WriteKind};
     use quorate_base::types::shard::MergeAttempt;
-    use quorate_base::types::{KeyRange, NodeId, Position, ReplicaId, RequestId};
+    use quorate_base::types::{KeyRange, NodeId, Position, ReplicaId, RequestId, Ttl};
 
     use crate::shard::merge_command::{Absorb, Prepare, Unfreeze};
 
@@ -444,6 +458,23 @@ mod tests {
         let hold = Command { body: Body::HoldHistory(Timestamp(9)), ..command() };
         assert_eq!(Command::decode(&old(13, &[9])).unwrap(), hold);
         assert_eq!(hold.encode(), old(13, &[9]));
+    }
+
+    #[test]
+    fn only_a_time_to_live_with_an_origin_needs_a_later_release() {
+        let storing = |ttl| {
+            let operations = vec![Mutation::PutWithTtl { key: "a".into(), value: "1".into(), ttl }];
+            let write = Write { id: RequestId([7; 16]), kind: WriteKind::of(Vec::new(), operations) };
+            Command { body: Body::Writes(vec![write]), ..command() }
+        };
+        let ttl = Ttl::from_seconds(0x0102_0304).unwrap();
+        let body = [&[1][..], &[7; 16], &[0, 0, 1, 3, 1, b'a', 1, b'1', 252, 4, 3, 2, 1]].concat();
+        assert_eq!(storing(ttl).encode(), old(15, &body));
+        assert_eq!(Command::decode(&old(15, &body)).unwrap(), storing(ttl));
+
+        let copy = storing(ttl.copied(Timestamp::from_wall(5_000)));
+        assert_eq!(copy.encode()[1], kind::COPYING_WRITES);
+        assert_eq!(Command::decode(&copy.encode()).unwrap(), copy);
     }
 
     #[test]

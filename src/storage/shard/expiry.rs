@@ -76,8 +76,8 @@ impl Expiries {
             return;
         };
 
-        let left_by_clock = ttl.duration().saturating_sub(age.by_clock).max(RESTARTED_MAX);
-        let left = ttl.duration().saturating_sub(age.counted).min(left_by_clock);
+        let left_by_clock = ttl.lifetime().saturating_sub(age.by_clock).max(RESTARTED_MAX);
+        let left = ttl.lifetime().saturating_sub(age.counted).min(left_by_clock);
         let end = self.counted + if is_injected("key-expires-early") { left / 2 } else { left };
         self.set(key, Expiry { version, end, queue: queue_of(ttl) });
     }

@@ -47,7 +47,10 @@ impl ShardReader {
 
     fn has_other_effect(&self, operation: &Mutation, made: KeyVersion) -> bool {
         let (Mutation::Add { key, amount } | Mutation::AddWithTtl { key, amount, .. }) = operation else {
-            return Mutation::from(made.into_operation()) != *operation;
+            // During an upgrade, one attempt can have lost the origin of its time to live.
+            let mut both = [Mutation::from(made.into_operation()), operation.clone()];
+            both.iter_mut().for_each(Mutation::remove_ttl_origin);
+            return both[0] != both[1];
         };
         // A counter whose time was over has begun again, whatever its value was.
         if operation.has_ttl() && made.value.as_deref().and_then(number::parse) == Some(*amount) {

@@ -140,23 +140,26 @@ fn memory_of(versions: &[KeyVersion]) -> usize {
     versions.iter().map(|version| version.bytes() + VERSION_BYTES).sum()
 }
 
-/// The key of a pair is the timestamp. Its value has the length of the user's key, the time to live, whether there is a value,
-/// the key and the value.
+/// The key of a pair is the timestamp. Its value has the lengths of the user's key and of the time to live, the time to live,
+/// whether there is a value, the key and the value.
 fn run_of(sorted: &[KeyVersion]) -> SortedRun {
     let mut run = RunWriter::default();
     for KeyVersion { key, value, version, ttl } in sorted {
         let key_bytes = (key.len() as u32).to_be_bytes();
-        let seconds = ttl.map_or(0, Ttl::seconds).to_be_bytes();
+        let ttl: Vec<u8> = ttl.iter().flat_map(|ttl| ttl.to_bytes()).collect();
+        let ttl_bytes = [ttl.len() as u8];
         let has_value = [u8::from(value.is_some())];
         let value = value.as_deref().unwrap_or_default();
-        run.add(&version.0.to_be_bytes(), &[&key_bytes, &seconds, &has_value, key, value]);
+        run.add(&version.0.to_be_bytes(), &[&key_bytes, &ttl_bytes, &ttl, &has_value, key, value]);
     }
     run.finish()
 }
 
 fn decode((mut timestamp, mut record): (&[u8], &[u8])) -> KeyVersion {
     let key_bytes = record.get_u32() as usize;
-    let ttl = Ttl::from_seconds(record.get_u32());
+    let ttl_bytes = usize::from(record.get_u8());
+    let ttl = Ttl::from_bytes(&record[..ttl_bytes]);
+    record.advance(ttl_bytes);
     let has_value = record.get_u8() != 0;
     let (key, value) = record.split_at(key_bytes);
 

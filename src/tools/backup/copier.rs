@@ -99,6 +99,7 @@ pub struct Copied {
     pub etcd_keyspaces: BTreeSet<String>,
     /// Whether some records have a time to live.
     pub has_ttls: bool,
+    pub has_ttl_origins: bool,
     /// Ranges without changes that have no file yet, in the order of their keys.
     unchanged: Vec<KeyRange>,
 }
@@ -149,6 +150,7 @@ impl Copier {
                 all.in_full.extend(group.in_full);
                 all.etcd_keyspaces.extend(group.etcd_keyspaces);
                 all.has_ttls |= group.has_ttls;
+                all.has_ttl_origins |= group.has_ttl_origins;
                 all.unchanged.extend(group.unchanged);
                 Ok(all)
             })
@@ -391,6 +393,8 @@ impl Group<'_> {
         let _ = self.pages.send(PageRead { records: items.len() as u64, bytes: bytes as u64 }).await;
 
         self.copied.has_ttls |= items.iter().any(|item| item.ttl.is_some());
+        self.copied.has_ttl_origins |=
+            items.iter().any(|item| item.ttl.is_some_and(|ttl| ttl.origin().is_some()));
         let mut of_etcd: Vec<&[u8]> =
             items.iter().filter_map(|item| Some(in_etcd_keyspace(&item.key)?.0)).collect();
         of_etcd.dedup();

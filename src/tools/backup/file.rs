@@ -54,7 +54,7 @@ struct Record {
     key: Key,
     value: Value,
     version: Timestamp,
-    /// The time to live in seconds, in four bytes; empty without one.
+    /// See [`Ttl::to_bytes`]; empty without one.
     extra: Bytes,
 }
 
@@ -112,10 +112,8 @@ impl FileWriter {
     pub fn add(&mut self, item: KeyVersion) {
         let KeyVersion { key, value, version, ttl } = item;
         let flags = if value.is_some() { 0 } else { DELETED };
-        let (value, extra) = (
-            value.unwrap_or_default(),
-            ttl.map(|ttl| ttl.seconds().to_be_bytes().to_vec().into()).unwrap_or_default(),
-        );
+        let (value, extra) =
+            (value.unwrap_or_default(), ttl.map(|ttl| ttl.to_bytes().collect()).unwrap_or_default());
         self.records += 1;
         self.longest_key = self.longest_key.max(key.len());
         let bytes = key.len() + value.len() + RECORD_BYTES;
@@ -245,7 +243,7 @@ impl FileReader {
             DELETED if self.has_changes => None,
             _ => return Err("it has records of a later version".to_owned()),
         };
-        let ttl = extra[..].try_into().ok().map(u32::from_be_bytes).and_then(Ttl::from_seconds);
+        let ttl = Ttl::from_bytes(&extra);
         if !extra.is_empty() && ttl.is_none() {
             return Err("it has records of a later version".to_owned());
         }

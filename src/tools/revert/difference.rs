@@ -146,7 +146,7 @@ pub(super) fn is_expiry(stored: &KeyVersion, next: &KeyVersion) -> bool {
 }
 
 fn end_ms(stored: &KeyVersion) -> Option<u64> {
-    stored.ttl.map(|ttl| stored.version.wall_ms() + u64::from(ttl.seconds()) * 1_000)
+    stored.ttl.map(|ttl| stored.version.wall_ms() + ttl.lifetime().as_millis() as u64)
 }
 
 /// The kind of a replacement.

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use quorate_api::error::Result;
 use quorate_api::wire::request::ReadChanges;
 use quorate_base::types::request::{Condition, Operation};
-use quorate_base::types::{Key, KeyRange, Timestamp, Ttl};
+use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_client::kv::{ReadOptions, WriteOptions};
 use quorate_client::{Admin, Kv};
 
@@ -95,9 +95,10 @@ impl Writer {
     }
 
     fn with_rest_of_ttl(&self, Replacement { mut record, expected }: Replacement) -> Replacement {
-        let now = Timestamp::from_wall(self.now.wall_ms() + self.began.elapsed().as_millis() as u64);
+        let now_ms = self.now.wall_ms() + self.began.elapsed().as_millis() as u64;
+        let age = Duration::from_millis(now_ms.saturating_sub(record.version.wall_ms()));
         // A time that has ended since the comparison gets the shortest rest.
-        record.ttl = record.ttl.and_then(|ttl| ttl.rest(record.version, now).or(Ttl::from_seconds(1)));
+        record.ttl = record.ttl.map(|ttl| ttl.copied(record.version).older_by(age));
         Replacement { record, expected }
     }
 

@@ -13,6 +13,7 @@ use tokio::try_join;
 
 use quorate_api::error::{Error, Result};
 use quorate_api::standby_record::Progress;
+use quorate_base::env::clock::Clock;
 use quorate_base::types::keyspace::Definition;
 use quorate_base::types::request::KeyVersion;
 use quorate_base::types::{ClusterId, Key, KeyRange, Timestamp};
@@ -20,6 +21,7 @@ use quorate_client::kv::ScanOptions;
 use quorate_client::snapshot::Survey;
 
 use crate::backup::etcd::has_keys;
+use crate::backup::lifetimes;
 use crate::standby::own_recovery;
 use crate::standby::source::{Found, Source};
 use crate::standby::target::{Stored, Target};
@@ -58,6 +60,8 @@ pub struct Run {
     has_failed: bool,
     /// When the last successful round of this process has ended.
     succeeded: Option<Instant>,
+    /// When that round had begun.
+    last_began: Option<Instant>,
     due: Instant,
 }
 
@@ -69,6 +73,26 @@ struct Standby {
     mark_due: Instant,
     /// Whether a round has ended for [`Ended::SourceRecovered`].
     is_source_recovered: bool,
+}
+
+/// Tells the ages of the versions that a round reads.
+struct RoundClock {
+    /// The time of the source at `began`.
+    source_ms: u64,
+    began: Instant,
+    /// No version is older, if the round continues one of this process.
+    last_began: Option<Instant>,
+}
+
+impl RoundClock {
+    /// The times to live that the standby gives these versions.
+    fn set_ttls(&self, changes: &mut [KeyVersion]) {
+        let now_ms = self.source_ms + self.began.elapsed().as_millis() as u64;
+        let age_max = self.last_began.map(|began| began.elapsed());
+        for change in changes {
+            change.ttl = lifetimes::in_standby(change, now_ms, age_max);
+        }
+    }
 }
 
 impl Run {
@@ -89,7 +113,14 @@ impl Run {
                     mark_due: Instant::now(),
                     is_source_recovered: false,
                 };
-                return Ok(Run { source, standby, has_failed: true, succeeded: None, due: Instant::now() });
+                return Ok(Run {
+                    source,
+                    standby,
+                    has_failed: true,
+                    succeeded: None,
+                    last_began: None,
+                    due: Instant::now(),
+                });
             }
         }
     }
@@ -111,7 +142,8 @@ impl Run {
     /// Waits for the time of the next round, and makes it. After an error, the next call continues without a gap.
     pub async fn next(&mut self) -> Result<Option<Ended>> {
         sleep_until(self.due).await;
-        self.due = Instant::now() + INTERVAL;
+        let began = Instant::now();
+        self.due = began + INTERVAL;
         if std::mem::replace(&mut self.has_failed, true)
             && let Some(ended) = self.standby.claim_again().await?
         {
@@ -126,6 +158,7 @@ impl Run {
             return stored.and_then(|stored| self.standby.own(stored).err()).map(Some).ok_or(error);
         }
         (self.has_failed, self.succeeded) = (false, Some(Instant::now()));
+        self.last_began = Some(began);
         Ok(None)
     }
 
@@ -147,10 +180,14 @@ impl Run {
     }
 
     async fn copy(&mut self, survey: &Survey, after: Timestamp) -> Result<()> {
+        // One wrong clock must not end keys that the source keeps.
+        let source_ms = survey.at.wall_ms().min(Clock::system().wall_ms());
+        let clock = RoundClock { source_ms, began: Instant::now(), last_began: self.last_began };
+
         let (sender, found) = mpsc::channel(PAGES_WAITING_MAX);
         let mut has_reading_failed = false;
         let reading = self.source.read(survey, after, sender).inspect_err(|_| has_reading_failed = true);
-        let collected = try_join!(reading, self.standby.collect(&self.source, found));
+        let collected = try_join!(reading, self.standby.collect(&self.source, found, &clock));
         if has_reading_failed {
             self.source.slow_down();
         }
@@ -213,11 +250,12 @@ impl Standby {
         &mut self,
         source: &Source,
         mut found: mpsc::Receiver<Found>,
+        clock: &RoundClock,
     ) -> Result<(Vec<KeyVersion>, bool)> {
         let (mut pending, mut bytes, mut has_compared, mut saved) = (Vec::new(), 0, false, Instant::now());
         let mut empty_from = BTreeSet::new();
         while let Some(part) = found.recv().await {
-            let changes = match part {
+            let mut changes = match part {
                 Found::Changes(mut changes) => {
                     changes.dedup_by(|older, newer| older.key == newer.key);
                     changes
@@ -230,6 +268,7 @@ impl Standby {
                     }
                 }
             };
+            clock.set_ttls(&mut changes);
             bytes += changes.iter().map(|change| size_of::<KeyVersion>() + change.bytes()).sum::<usize>();
             pending.extend(changes);
             if bytes > if has_compared { COMPARED_BYTES_MAX } else { PENDING_BYTES_MAX } {

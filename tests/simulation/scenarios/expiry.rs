@@ -172,6 +172,24 @@ fn a_former_owner_does_not_renew_the_lease_of_the_next_one() {
     });
 }
 
+#[test]
+fn a_copy_ends_with_its_original_unless_it_is_renewed_or_added_to() {
+    simulated(async |cluster| {
+        let (kv, _) = clients(cluster, &three_shards(cluster).await);
+        let ttl = Ttl::from_seconds(60).unwrap().older_by(55 * SECOND);
+        let keys = ["a/copy", "a/renewed", "z/added", "z/copy"];
+        let copies = keys.map(|key| Operation::PutWithTtl { key: key.into(), value: "1".into(), ttl });
+        kv.write(Vec::new(), copies.into(), WriteOptions::default()).await.unwrap();
+        assert!(kv.renew("a/renewed".into(), None).await.unwrap());
+        kv.add("z/added".into(), 1, WriteOptions::default()).await.unwrap();
+
+        sleep(4 * SECOND).await;
+        assert_eq!(join_all(keys.map(|key| exists(&kv, key))).await, [true; 4]);
+        sleep(4 * SECOND).await;
+        assert_eq!(join_all(keys.map(|key| exists(&kv, key))).await, [false, true, true, false]);
+    });
+}
+
 async fn put(kv: &Kv, key: Key, ttl_s: u32) {
     let ttl = Ttl::from_seconds(ttl_s).unwrap();
     kv.put_with_ttl(Vec::new(), (key, "held".into()), ttl, WriteOptions::default()).await.unwrap();

@@ -385,9 +385,17 @@ fn has_one_moment(scan: &v1::ScanRequest) -> bool {
     is_linearizable && scan.moment() != v1::ScanMoment::PerShard
 }
 
-fn item_object(v1::KeyValue { key, value, version, ttl_s }: v1::KeyValue, keys_only: bool) -> Json {
-    let mut object =
-        change_object(&decode_version(v1::KeyVersion { key, value: Some(value), version, ttl_s }));
+fn item_object(
+    v1::KeyValue { key, value, version, ttl_s, ttl_origin }: v1::KeyValue,
+    keys_only: bool,
+) -> Json {
+    let mut object = change_object(&decode_version(v1::KeyVersion {
+        key,
+        value: Some(value),
+        version,
+        ttl_s,
+        ttl_origin,
+    }));
     object.retain(|name, _| !(keys_only && name == "value"));
     object.into()
 }

@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::marker::PhantomData;
+use std::num::NonZeroU32;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -19,9 +20,9 @@ use quorate_api::wire::cursor::range_message;
 use quorate_api::wire::proto::v1;
 use quorate_api::wire::proto::v1::condition::Must;
 use quorate_api::wire::proto::v1::operation::{Add, AddWithTtl, Delete, Kind, Put, PutWithTtl};
+use quorate_base::types::KeyRange;
 use quorate_base::types::number::Bounds;
 use quorate_base::types::request::{KeyCondition, RANGES_MAX};
-use quorate_base::types::{KeyRange, Ttl};
 
 use crate::ports::http_api::query::range_of;
 
@@ -66,7 +67,7 @@ enum Operation {
         key_base64: Option<String>,
         value: Option<String>,
         value_base64: Option<String>,
-        ttl_s: Option<Ttl>,
+        ttl_s: Option<NonZeroU32>,
     },
     Delete {
         key: Option<String>,
@@ -78,7 +79,7 @@ enum Operation {
         amount: Amount,
         at_least: Option<Amount>,
         at_most: Option<Amount>,
-        ttl_s: Option<Ttl>,
+        ttl_s: Option<NonZeroU32>,
     },
 }
 
@@ -102,7 +103,7 @@ pub(super) fn parse(body: &[u8]) -> Result<(Vec<v1::Condition>, Vec<v1::Operatio
 pub(super) fn put(key: Bytes, value: Bytes, ttl_s: Option<u32>) -> v1::Operation {
     let kind = match ttl_s {
         None => Kind::Put(Put { key, value }),
-        Some(ttl_s) => Kind::PutWithTtl(PutWithTtl { key, value, ttl_s }),
+        Some(ttl_s) => Kind::PutWithTtl(PutWithTtl { key, value, ttl_s, ttl_origin: None }),
     };
     v1::Operation { kind: Some(kind) }
 }
@@ -149,7 +150,7 @@ fn operation_of(operation: Operation, conditions: &mut Vec<v1::Condition>) -> Re
     let kind = match operation {
         Operation::Put { key, key_base64, value, value_base64, ttl_s } => {
             let (key, value) = (required("key", key, key_base64)?, required("value", value, value_base64)?);
-            return Ok(put(key, value, ttl_s.map(Ttl::seconds)));
+            return Ok(put(key, value, ttl_s.map(NonZeroU32::get)));
         }
         Operation::Delete { key, key_base64 } => {
             Kind::Delete(Delete { key: required("key", key, key_base64)? })
@@ -161,7 +162,7 @@ fn operation_of(operation: Operation, conditions: &mut Vec<v1::Condition>) -> Re
             conditions.extend(KeyCondition::within(&key, stored).map(encode_condition));
             match ttl_s {
                 None => Kind::Add(Add { key, amount }),
-                Some(ttl) => Kind::AddWithTtl(AddWithTtl { key, amount, ttl_s: ttl.seconds() }),
+                Some(ttl) => Kind::AddWithTtl(AddWithTtl { key, amount, ttl_s: ttl.get() }),
             }
         }
     };

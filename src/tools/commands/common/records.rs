@@ -14,6 +14,7 @@ use quorate_base::types::key::KEY_BYTES_MAX;
 use quorate_base::types::keyspace::{
     Buckets, ETCD_RECORD_BYTES_MAX, Keyspace, KeyspaceName, Layout, value_bytes_max,
 };
+use quorate_base::types::ttl::Origin;
 use quorate_base::types::{Key, Ttl, Value};
 
 use crate::commands::common::{json_nesting, text};
@@ -26,8 +27,17 @@ pub const OF_CONSUL: &str =
     "the input looks like the output of `consul kv export`, whose values are base64; import it with --consul";
 
 /// The fields of a record besides `version` and `as_of`.
-const OTHER_FIELDS: [&str; 8] =
-    ["key", "key_base64", "value", "value_base64", "ttl_s", "hash_keyspace", "keyspace", "ttl_left_ms"];
+const OTHER_FIELDS: [&str; 9] = [
+    "key",
+    "key_base64",
+    "value",
+    "value_base64",
+    "ttl_s",
+    "ttl_end_unix_s",
+    "hash_keyspace",
+    "keyspace",
+    "ttl_left_ms",
+];
 /// That of the year 1975.
 const TIMESTAMP_MIN: f64 = 1e16;
 
@@ -55,7 +65,7 @@ pub struct Record {
     pub key: Key,
     /// The value.
     pub value: Value,
-    /// Its time to live, which begins when it is stored.
+    /// Its time to live. Without an origin, it begins when the record is stored.
     pub ttl: Option<Ttl>,
     /// Set if the key is stored in the form of this hash keyspace. Reads find the record only in a keyspace
     /// with the same prefix and buckets.
@@ -90,6 +100,7 @@ struct Fields {
     value: Option<Box<RawValue>>,
     value_base64: Option<Json>,
     ttl_s: Option<Json>,
+    ttl_end_unix_s: Option<Json>,
     hash_keyspace: Option<String>,
     keyspace: Option<KeyspaceFields>,
     // Only Consul writes these.
@@ -145,7 +156,10 @@ pub fn parse_as(line: &[u8], dialect: Dialect) -> Result<Line, String> {
     };
 
     let hash_keyspace = fields.hash_keyspace.map(|name| name.parse()).transpose()?;
-    let ttl = fields.ttl_s.as_ref().map(ttl_of).transpose()?;
+    let mut ttl = fields.ttl_s.as_ref().map(ttl_of).transpose()?;
+    if let Some(end) = &fields.ttl_end_unix_s {
+        ttl = Some(ending_at(ttl.ok_or("ttl_end_unix_s needs ttl_s")?, end)?);
+    }
     Ok(Line::Record(Record { ttl, hash_keyspace, ..Record::checked(key, value)? }))
 }
 
@@ -192,12 +206,15 @@ pub(crate) fn consul_namespace(line: &[u8]) -> String {
         .join("/")
 }
 
-/// Formats a record, without the line end.
+/// Formats a record, without the line end. It names the end of a time to live that has an origin.
 pub fn format(key: &[u8], value: &[u8], ttl: Option<Ttl>, hash_keyspace: Option<&KeyspaceName>) -> String {
     let mut object = Map::new();
     text::insert_bytes(&mut object, "key", key);
     text::insert_bytes(&mut object, "value", value);
     text::insert_ttl(&mut object, ttl);
+    if let Some(end) = ttl.and_then(Ttl::end_unix_s) {
+        object.insert("ttl_end_unix_s".into(), end.into());
+    }
     if let Some(name) = hash_keyspace {
         object.insert("hash_keyspace".into(), name.as_str().into());
     }
@@ -307,6 +324,17 @@ fn ttl_of(seconds: &Json) -> Result<Ttl, String> {
     let ttl = seconds.as_f64().filter(is_whole).and_then(|number| Ttl::from_seconds(number as u32));
     ttl.ok_or_else(|| {
         format!("ttl_s is {seconds}, but must be a whole number from 1 to {}, or null for none", u32::MAX)
+    })
+}
+
+fn ending_at(ttl: Ttl, end_unix_s: &Json) -> Result<Ttl, String> {
+    let began = end_unix_s.as_f64().map(|end| end - f64::from(ttl.seconds()));
+    let began = began.filter(|began| began.fract() == 0.0 && (1.0..=f64::from(u32::MAX)).contains(began));
+    let origin = began.map(|began| Origin { passed_s: 0, began_unix_s: began as u32 });
+    origin.and_then(|origin| Ttl::with_origin(ttl.seconds(), origin)).ok_or_else(|| {
+        format!(
+            "ttl_end_unix_s is {end_unix_s}, but must be a time in whole seconds since 1970, or null for none"
+        )
     })
 }
 

@@ -32,7 +32,7 @@ use crate::backup::continuation::NotContinued;
 use crate::backup::copier::{Copied, Copier, Node, PageRead};
 use crate::backup::manifest::{
     FORMAT, MANIFEST, Manifest, NEEDS_CHANGES, NEEDS_ENCRYPTION, NEEDS_ETCD, NEEDS_TENANTS, NEEDS_TTL,
-    Outside,
+    NEEDS_TTL_ORIGINS, Outside,
 };
 use crate::backup::reader::ReadError;
 use crate::backup::recovery::Recovery;
@@ -546,6 +546,7 @@ fn manifest(plan: Plan, copied: Copied, key: Option<String>) -> Manifest {
     let mut needs = needs_of(&etcd_keyspaces);
     needs.extend(previous.is_some().then(|| NEEDS_CHANGES.to_owned()));
     needs.extend(copied.has_ttls.then(|| NEEDS_TTL.to_owned()));
+    needs.extend(copied.has_ttl_origins.then(|| NEEDS_TTL_ORIGINS.to_owned()));
     needs.extend(key.is_some().then(|| NEEDS_ENCRYPTION.to_owned()));
     Manifest {
         format: FORMAT,

@@ -104,7 +104,7 @@ async fn hash_of(store: &Store, chain: &Chain, context: &Context) -> Result<(Str
             hash.update(records::format(
                 &record.key,
                 record.value.as_deref().unwrap_or_default(),
-                record.ttl,
+                record.ttl.map(|ttl| ttl.copied(record.version)),
                 keyspaces.hash_keyspace_of(&record.key).map(|keyspace| &keyspace.name),
             ));
             hash.update("\n");

@@ -43,7 +43,8 @@ const STANDARD_OUTPUT: [&str; 4] = ["-", "/dev/stdout", "/dev/fd/1", "/proc/self
 #[command(after_help = "\
 Whatever its name, the file is JSON Lines in UTF-8, with one object on each line:
   {\"key\": TEXT, \"value\": TEXT}
-Binary data is base64 in key_base64 and value_base64 instead. `import` reads this format.
+Binary data is base64 in key_base64 and value_base64 instead. A key that expires also has ttl_s and
+ttl_end_unix_s. `import` reads this format.
 
 The file also defines the keyspaces, and an import creates them if they are missing.
 
@@ -330,7 +331,8 @@ async fn copy(
         target.has_lost_moment = is_lost && target.last_key.is_some();
         let mut page = page?;
         let last_key = page.items.last().map(|item| item.key.clone());
-        for KeyVersion { key, value, ttl, .. } in page.take_versions() {
+        for KeyVersion { key, value, version, ttl } in page.take_versions() {
+            let ttl = ttl.map(|ttl| ttl.copied(version));
             let Some(mut line) = scope.line(&key, &value.unwrap_or_default(), ttl) else {
                 continue;
             };

@@ -28,7 +28,7 @@ use crate::backup::reader::ReadError;
 use crate::backup::restorer::{Stored, absent, store_absent};
 use crate::backup::state::Batch;
 use crate::backup::store::Store;
-use crate::backup::{catalog, definitions, etcd, state, users};
+use crate::backup::{catalog, definitions, etcd, lifetimes, state, users};
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::admin::rule;
 use crate::commands::admin::rule_file::GivenRule;
@@ -398,6 +398,8 @@ impl<'a> Restore<'a> {
         let count = records.len() as u64;
         if let Handling::Compare(_, _, Some(expiry)) | Handling::Store(_, Some(expiry)) = handling {
             expiry.apply(&mut records);
+        } else {
+            lifetimes::keep_expired(&mut records);
         }
 
         let stored = match handling {

@@ -71,6 +71,9 @@ pub struct ImportArgs {
     /// Leave out the keys of etcd clients
     #[arg(long)]
     pub(super) without_etcd: bool,
+    /// Give every record of an export its full time to live again, also one that has expired since
+    #[arg(long)]
+    pub(super) keep_expired: bool,
     /// Maximum number of records that are being stored at the same time
     #[arg(long, value_name = "N", default_value_t = 16_384, value_parser = clap::value_parser!(u64).range(1..=65_536))]
     pub(super) in_flight: u64,
@@ -103,6 +106,7 @@ impl ImportArgs {
 
         let switches = [
             (self.without_etcd, " --without-etcd"),
+            (self.keep_expired, " --keep-expired"),
             (true, self.format.switches()),
             (self.dry_run, " --dry-run"),
         ];

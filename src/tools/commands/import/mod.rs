@@ -5,6 +5,7 @@
 
 mod deletions;
 mod args;
+mod expired;
 mod source;
 mod tally;
 mod preview;

@@ -99,7 +99,12 @@ impl Preview {
     fn add(&mut self, record: &Record, stored: Option<StoredValue>) {
         let effect = match stored {
             None => KeyEffect::New,
-            Some(stored) if stored.value == record.value && stored.ttl == record.ttl => KeyEffect::Equal,
+            Some(stored)
+                if stored.value == record.value
+                    && stored.ttl.map(|ttl| ttl.seconds()) == record.ttl.map(|ttl| ttl.seconds()) =>
+            {
+                KeyEffect::Equal
+            }
             Some(_) => KeyEffect::Changed,
         };
         self.0.add(&record.key, effect as usize);

@@ -9,6 +9,7 @@ use std::path::Path;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use quorate_base::env::clock::Clock;
 use quorate_base::types::keyspace::Keyspace;
 
 use crate::commands::common::context::Context;
@@ -18,6 +19,7 @@ use crate::commands::copies::reading::items::{self, Item, Reading};
 use crate::commands::copies::reading::summary::TableSummary;
 use crate::commands::copies::record_mapper::RecordMapper;
 use crate::commands::import::args::ImportArgs;
+use crate::commands::import::expired::ExpiredRecords;
 
 /// Groups of lines that are read but not mapped. Each has one line and at most 1 MiB more. Full: reading waits.
 const GROUPS_WAITING_MAX: usize = 4;
@@ -35,6 +37,7 @@ pub(super) struct Input<'a> {
     source: Box<dyn Read + Send>,
     reading: Reading,
     record_mapper: &'a mut RecordMapper,
+    expired: ExpiredRecords,
     /// Only a regular file has a length, and can be read again.
     pub(super) bytes_total: Option<u64>,
 }
@@ -61,7 +64,8 @@ impl<'a> Input<'a> {
         let (source, is_file) = open_source(&name, context)?;
         let bytes_total =
             if is_file { Some(check(args, reading.clone(), record_mapper, context).await?) } else { None };
-        Ok(Input { name, source, reading, record_mapper, bytes_total })
+        let expired = ExpiredRecords::new(args.keep_expired);
+        Ok(Input { name, source, reading, record_mapper, expired, bytes_total })
     }
 
     /// Reads and maps the records for as long as their consumer runs.
@@ -70,19 +74,22 @@ impl<'a> Input<'a> {
         context: &Context,
         consumer: impl FnOnce(Records) -> F,
     ) -> (F::Output, Reader) {
-        let Input { name, source, reading, record_mapper, .. } = self;
+        let Input { name, source, reading, record_mapper, mut expired, .. } = self;
         let (sender, lines) = mpsc::channel(GROUPS_WAITING_MAX);
         let thread = tokio::task::spawn_blocking(move || items::read_items(source, reading, &sender));
 
         let (sender, records) = mpsc::channel(RECORDS_WAITING_MAX);
         let mapping = async {
-            map_all(record_mapper, lines, sender, context).await;
+            map_all(record_mapper, &mut expired, lines, sender, context).await;
             std::future::pending().await
         };
         let result = tokio::select! {
             result = consumer(records) => result,
             never = mapping => never,
         };
+        if let Some(remark) = expired.remark() {
+            context.environment.notify(remark);
+        }
         (result, Reader { name, thread })
     }
 }
@@ -165,10 +172,12 @@ fn is_backup(name: &str) -> bool {
 /// Maps lines to records with their stored keys, until the end or the first error.
 async fn map_all(
     record_mapper: &mut RecordMapper,
+    expired: &mut ExpiredRecords,
     mut groups: mpsc::Receiver<Vec<Item<Result<Line, String>>>>,
     records: mpsc::Sender<Item<Result<Record, Failure>>>,
     context: &Context,
 ) {
+    let clock = Clock::system();
     let mut has_warned = false;
     while let Some(group) = groups.recv().await {
         for item in group {
@@ -180,6 +189,7 @@ async fn map_all(
                 Ok(content) => record_mapper.map_line(content, context).await,
                 Err(reason) => Err(Failure::bad_input(reason)),
             };
+            let mapped = mapped.map(|record| expired.filter(record?, clock.wall_ms()));
             let Some(content) = mapped.transpose() else {
                 continue;
             };

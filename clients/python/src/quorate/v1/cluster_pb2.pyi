@@ -6,6 +6,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 from quorate.v1.kv_pb2 import Freshness as Freshness
 from quorate.v1.kv_pb2 import Answered as Answered
 from quorate.v1.kv_pb2 import Versioned as Versioned
+from quorate.v1.kv_pb2 import TtlOrigin as TtlOrigin
 from quorate.v1.kv_pb2 import KeyValue as KeyValue
 from quorate.v1.kv_pb2 import KeyRange as KeyRange
 from quorate.v1.kv_pb2 import GetRequest as GetRequest

@@ -62,28 +62,40 @@ class Answered(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., replica: _Optional[int] = ..., role: _Optional[_Union[Role, str]] = ..., timestamp: _Optional[int] = ..., as_of: _Optional[int] = ..., request_id: _Optional[bytes] = ...) -> None: ...
 
 class Versioned(_message.Message):
-    __slots__ = ("value", "version", "ttl_s", "ttl_left_ms")
+    __slots__ = ("value", "version", "ttl_s", "ttl_left_ms", "ttl_origin")
     VALUE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     TTL_S_FIELD_NUMBER: _ClassVar[int]
     TTL_LEFT_MS_FIELD_NUMBER: _ClassVar[int]
+    TTL_ORIGIN_FIELD_NUMBER: _ClassVar[int]
     value: bytes
     version: int
     ttl_s: int
     ttl_left_ms: int
-    def __init__(self, value: _Optional[bytes] = ..., version: _Optional[int] = ..., ttl_s: _Optional[int] = ..., ttl_left_ms: _Optional[int] = ...) -> None: ...
+    ttl_origin: TtlOrigin
+    def __init__(self, value: _Optional[bytes] = ..., version: _Optional[int] = ..., ttl_s: _Optional[int] = ..., ttl_left_ms: _Optional[int] = ..., ttl_origin: _Optional[_Union[TtlOrigin, _Mapping]] = ...) -> None: ...
+
+class TtlOrigin(_message.Message):
+    __slots__ = ("passed_s", "began_unix_s")
+    PASSED_S_FIELD_NUMBER: _ClassVar[int]
+    BEGAN_UNIX_S_FIELD_NUMBER: _ClassVar[int]
+    passed_s: int
+    began_unix_s: int
+    def __init__(self, passed_s: _Optional[int] = ..., began_unix_s: _Optional[int] = ...) -> None: ...
 
 class KeyValue(_message.Message):
-    __slots__ = ("key", "value", "version", "ttl_s")
+    __slots__ = ("key", "value", "version", "ttl_s", "ttl_origin")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     TTL_S_FIELD_NUMBER: _ClassVar[int]
+    TTL_ORIGIN_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     value: bytes
     version: int
     ttl_s: int
-    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., version: _Optional[int] = ..., ttl_s: _Optional[int] = ...) -> None: ...
+    ttl_origin: TtlOrigin
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., version: _Optional[int] = ..., ttl_s: _Optional[int] = ..., ttl_origin: _Optional[_Union[TtlOrigin, _Mapping]] = ...) -> None: ...
 
 class KeyRange(_message.Message):
     __slots__ = ("start", "end")
@@ -259,14 +271,16 @@ class Operation(_message.Message):
         amount: int
         def __init__(self, key: _Optional[bytes] = ..., amount: _Optional[int] = ...) -> None: ...
     class PutWithTtl(_message.Message):
-        __slots__ = ("key", "value", "ttl_s")
+        __slots__ = ("key", "value", "ttl_s", "ttl_origin")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
         TTL_S_FIELD_NUMBER: _ClassVar[int]
+        TTL_ORIGIN_FIELD_NUMBER: _ClassVar[int]
         key: bytes
         value: bytes
         ttl_s: int
-        def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., ttl_s: _Optional[int] = ...) -> None: ...
+        ttl_origin: TtlOrigin
+        def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., ttl_s: _Optional[int] = ..., ttl_origin: _Optional[_Union[TtlOrigin, _Mapping]] = ...) -> None: ...
     class AddWithTtl(_message.Message):
         __slots__ = ("key", "amount", "ttl_s")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -383,16 +397,18 @@ class ScanResponse(_message.Message):
     def __init__(self, items: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., resume: _Optional[_Union[KeyRange, _Mapping]] = ..., as_of: _Optional[int] = ..., answered: _Optional[_Union[Answered, _Mapping]] = ..., resume_as_of: _Optional[int] = ..., unordered: bool = ..., resume_key: _Optional[bytes] = ..., resume_border: _Optional[bytes] = ...) -> None: ...
 
 class KeyVersion(_message.Message):
-    __slots__ = ("key", "value", "version", "ttl_s")
+    __slots__ = ("key", "value", "version", "ttl_s", "ttl_origin")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     TTL_S_FIELD_NUMBER: _ClassVar[int]
+    TTL_ORIGIN_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     value: bytes
     version: int
     ttl_s: int
-    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., version: _Optional[int] = ..., ttl_s: _Optional[int] = ...) -> None: ...
+    ttl_origin: TtlOrigin
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., version: _Optional[int] = ..., ttl_s: _Optional[int] = ..., ttl_origin: _Optional[_Union[TtlOrigin, _Mapping]] = ...) -> None: ...
 
 class WatchRequest(_message.Message):
     __slots__ = ("ranges", "prefixes", "keyspace", "current", "after", "progress_ms", "cluster_id")

@@ -1,5 +1,6 @@
 //! Converts the messages of `kv.proto`. Pure.
 
+mod ttl;
 mod requests;
 mod responses;
 mod watch;

@@ -15,6 +15,7 @@ use quorate_base::types::request::{
 use quorate_base::types::{ClusterId, Key, KeyRange, RequestId, Timestamp, Ttl};
 
 use crate::error::{Error, Result};
+use crate::wire::convert::kv::ttl::{decode_put_ttl, encode_origin};
 use crate::wire::convert::{
     KEYS_MAX, Size, at_most, check_bound, cluster_bytes, decode_cluster_id, decode_range, encode_range,
     required, sixteen, sixteen_bytes,
@@ -255,8 +256,7 @@ fn decode_operation(operation: v1::Operation, size: &mut Size) -> Result<Mutatio
         Kind::PutWithTtl(put) => {
             let key = size.key("operations.put_with_ttl.key", put.key)?;
             let value = size.value("operations.put_with_ttl.value", &key, put.value)?;
-            let zero_ttl_error = || Error::invalid("operations.put_with_ttl.ttl_s", "must be at least 1");
-            let ttl = Ttl::from_seconds(put.ttl_s).ok_or_else(zero_ttl_error)?;
+            let ttl = decode_put_ttl(put.ttl_s, put.ttl_origin)?;
             Ok(Mutation::PutWithTtl { key, value, ttl })
         }
         Kind::Delete(delete) => {
@@ -434,9 +434,12 @@ fn encode_operation(operation: Mutation) -> v1::Operation {
     use v1::operation;
     let kind = match operation {
         Mutation::Put { key, value } => operation::Kind::Put(operation::Put { key, value }),
-        Mutation::PutWithTtl { key, value, ttl } => {
-            operation::Kind::PutWithTtl(operation::PutWithTtl { key, value, ttl_s: ttl.seconds() })
-        }
+        Mutation::PutWithTtl { key, value, ttl } => operation::Kind::PutWithTtl(operation::PutWithTtl {
+            key,
+            value,
+            ttl_s: ttl.shortened().seconds(),
+            ttl_origin: encode_origin(ttl),
+        }),
         Mutation::Delete { key } => operation::Kind::Delete(operation::Delete { key }),
         Mutation::Add { key, amount } => operation::Kind::Add(operation::Add { key, amount }),
         Mutation::AddWithTtl { key, amount, ttl } => {

@@ -7,6 +7,7 @@ use quorate_base::types::{ReplicaId, RequestId, ShardId, Timestamp, Ttl};
 
 use crate::error::{Error, Result};
 use crate::wire::convert::kv::requests::{decode_resume, decode_snapshot, encode_snapshot};
+use crate::wire::convert::kv::ttl::{decode_stored_ttl, encode_origin};
 use crate::wire::convert::{decode_range, encode_range, required, sixteen_bytes};
 use crate::wire::proto::v1;
 use crate::wire::request::{Page, Unordered};
@@ -49,6 +50,7 @@ pub fn encode_scan_page(page: Page) -> v1::ScanResponse {
     let (resume_as_of, resume_border) = encode_snapshot(page.rest_snapshot);
     let items = page.items.into_iter().map(|item| v1::KeyValue {
         ttl_s: page.ttls.get(&item.key).map_or(0, |ttl| ttl.seconds()),
+        ttl_origin: page.ttls.get(&item.key).copied().and_then(encode_origin),
         key: item.key,
         value: item.versioned.value,
         version: item.versioned.version.0,
@@ -129,6 +131,7 @@ fn unexpected_condition_failure() -> Error {
 fn encode_versioned(stored: StoredValue, now: Timestamp) -> v1::Versioned {
     v1::Versioned {
         ttl_s: stored.ttl.map_or(0, Ttl::seconds),
+        ttl_origin: stored.ttl.and_then(encode_origin),
         ttl_left_ms: stored.time_left(now).map_or(0, |left| left.as_millis() as u64),
         version: stored.version.0,
         value: stored.value,
@@ -167,7 +170,9 @@ pub fn decode_batch_get_response(
 }
 
 pub fn decode_scan_page(response: v1::ScanResponse) -> Result<Page> {
-    let ttl_of = |item: &v1::KeyValue| Ttl::from_seconds(item.ttl_s).map(|ttl| (item.key.clone(), ttl));
+    let ttl_of = |item: &v1::KeyValue| {
+        decode_stored_ttl(item.ttl_s, item.ttl_origin).map(|ttl| (item.key.clone(), ttl))
+    };
     let ttls = response.items.iter().filter_map(ttl_of).collect();
     let items = response.items.into_iter().map(|item| KeyValue {
         key: item.key,
@@ -210,8 +215,8 @@ pub fn decode_write_response(response: v1::WriteResponse) -> Result<(WriteAnswer
 }
 
 fn decode_versioned(versioned: v1::Versioned) -> StoredValue {
-    let v1::Versioned { value, version, ttl_s, ttl_left_ms: _ } = versioned;
-    StoredValue::new(Versioned { value, version: Timestamp(version) }, Ttl::from_seconds(ttl_s))
+    let v1::Versioned { value, version, ttl_s, ttl_origin, ttl_left_ms: _ } = versioned;
+    StoredValue::new(Versioned { value, version: Timestamp(version) }, decode_stored_ttl(ttl_s, ttl_origin))
 }
 
 fn decode_answered(answered: Option<v1::Answered>) -> Result<Answered> {

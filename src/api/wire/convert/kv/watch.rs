@@ -9,6 +9,7 @@ use quorate_base::types::{ClusterId, KeyRange, Timestamp, Ttl};
 
 use crate::error::{Error, Result};
 use crate::wire::convert::kv::requests::ForCluster;
+use crate::wire::convert::kv::ttl::{decode_stored_ttl, encode_origin};
 use crate::wire::convert::{
     KEYS_MAX, at_most, check_bound, cluster_bytes, decode_cluster_id, decode_range, encode_range,
 };
@@ -28,7 +29,13 @@ pub struct Watch {
 }
 
 pub fn encode_version(KeyVersion { key, value, version, ttl }: KeyVersion) -> v1::KeyVersion {
-    v1::KeyVersion { key, value, version: version.0, ttl_s: ttl.map_or(0, Ttl::seconds) }
+    v1::KeyVersion {
+        key,
+        value,
+        version: version.0,
+        ttl_s: ttl.map_or(0, Ttl::seconds),
+        ttl_origin: ttl.and_then(encode_origin),
+    }
 }
 
 pub fn decode_version(message: v1::KeyVersion) -> KeyVersion {
@@ -36,7 +43,7 @@ pub fn decode_version(message: v1::KeyVersion) -> KeyVersion {
         key: message.key,
         value: message.value,
         version: Timestamp(message.version),
-        ttl: Ttl::from_seconds(message.ttl_s),
+        ttl: decode_stored_ttl(message.ttl_s, message.ttl_origin),
     }
 }
 
