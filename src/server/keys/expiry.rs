@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::task::JoinError;
+use tokio::task::{JoinError, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -196,13 +196,17 @@ impl ShardCount {
         Ok(added)
     }
 
-    /// Deletes one round of keys, and goes on counting meanwhile. Returns the counted bytes of those whose version is gone.
+    /// Deletes one round of keys, and goes on counting meanwhile. Returns the counted bytes of those that are no longer due.
     async fn delete_round(&mut self, host: &Host, seen: &mut Option<u64>) -> Result<usize> {
         *seen = Some(self.look(*seen).await?);
 
         // Keys that cannot be deleted yet would fill every round.
         let is_stuck = self.replica.stuck_keys();
         let due = take_round(self.expiries.due().filter(|(key, _)| !is_stuck(key)));
+        let now_ms = self.replica.time_ago(Duration::ZERO).wall_ms();
+        let (postponed, due): (Vec<DueKey>, Vec<DueKey>) =
+            due.into_iter().partition(|(key, _)| self.expiries.maybe_postpone(key, now_ms));
+
         let replica = self.replica.clone();
         let mut deleting = pin!(delete_due(host, &replica, due));
         let gone = loop {
@@ -213,7 +217,7 @@ impl ShardCount {
         };
 
         gone.iter().for_each(|(key, version)| self.expiries.forget(key, *version));
-        Ok(gone.iter().map(|(key, _)| counted_bytes(key)).sum())
+        Ok(gone.iter().chain(&postponed).map(|(key, _)| counted_bytes(key)).sum())
     }
 }
 
@@ -230,7 +234,11 @@ async fn expire(node: HostCell, mut count: ShardCount, mut seen: Option<u64>) ->
         let deleted = async { count.delete_round(node.get()?, &mut seen).await };
         match (deleted.await, seen) {
             (Ok(_), Some(seen)) if count.expiries.is_empty() => return seen,
-            (Ok(deleted_bytes), _) if deleted_bytes > ROUND_BYTES_MAX / 2 => continue,
+            (Ok(bytes), _) if bytes > ROUND_BYTES_MAX / 2 => {
+                // A round that only postpones keys waits for nothing.
+                yield_now().await;
+                continue;
+            }
             (Ok(_), _) => {}
             (Err(error), _) => {
                 debug!(group = %replica.group().id(), %error, "expired keys not deleted; this is repeated")

@@ -13,6 +13,7 @@
 //!   key would outlive any number of moves. A node that was restarted since gives a short time to live in full.
 //! - **A new leader gives a key at most [`RESTARTED_MAX`] more than its timestamp shows.** Otherwise restarts could keep a key
 //!   with a long time to live from ever ending.
+//! - **The clock is read again before such a key is deleted.** Otherwise a clock that was wrong for a moment would end it.
 //! - **Keys with different times to live take turns.** Otherwise a lock would wait behind all expired keys of a cache.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -45,7 +46,10 @@ pub struct Expiries {
 #[derive(Debug, Clone, Copy)]
 struct Expiry {
     version: Timestamp,
+    /// Before `counted_end` if the clock has shortened it.
     end: Duration,
+    counted_end: Duration,
+    lifetime_s: u32,
     queue: u32,
 }
 
@@ -77,9 +81,28 @@ impl Expiries {
         };
 
         let left_by_clock = ttl.lifetime().saturating_sub(age.by_clock).max(RESTARTED_MAX);
-        let left = ttl.lifetime().saturating_sub(age.counted).min(left_by_clock);
-        let end = self.counted + if is_injected("key-expires-early") { left / 2 } else { left };
-        self.set(key, Expiry { version, end, queue: queue_of(ttl) });
+        let left = ttl.lifetime().saturating_sub(age.counted);
+        let counted_end = self.counted + if is_injected("key-expires-early") { left / 2 } else { left };
+        let end = counted_end.min(self.counted + left_by_clock);
+        let lifetime_s = ttl.shortened().seconds();
+        self.set(key, Expiry { version, end, counted_end, lifetime_s, queue: queue_of(ttl) });
+    }
+
+    /// Lets a due key live on if neither its counted time is over nor, at `now_ms`, its time by the clock. Returns whether it does.
+    pub fn maybe_postpone(&mut self, key: &Key, now_ms: u64) -> bool {
+        let Some(&expiry) = self.keys.get(key).filter(|_| !is_injected("clock-read-once")) else {
+            return false;
+        };
+
+        let end_ms = expiry.version.wall_ms() + u64::from(expiry.lifetime_s) * 1_000;
+        let left_by_clock = Duration::from_millis(end_ms.saturating_sub(now_ms));
+        let end = expiry.counted_end.min(self.counted + left_by_clock);
+        if end <= self.counted {
+            return false;
+        }
+
+        self.set(key.clone(), Expiry { end, ..expiry });
+        true
     }
 
     /// Forgets the keys that the shard has lost.
@@ -219,6 +242,23 @@ mod tests {
         assert_eq!(due_after(&mut expiries, 590), "lock@1");
         assert_eq!(due_after(&mut expiries, 1), "lock@1 overdue@2");
         assert_eq!(due_after(&mut expiries, 1_200), "lock@1 overdue@2 half@3");
+    }
+
+    #[test]
+    fn a_key_that_the_clock_has_shortened_ends_only_if_the_clock_still_says_so() {
+        let mut expiries = Expiries::default();
+        begin(&mut expiries, ("k", 1), 3_600, 7_200);
+        assert_eq!(due_after(&mut expiries, 600), "k@1");
+        assert!(!expiries.maybe_postpone(&"k".into(), 7_800_000));
+
+        assert!(expiries.maybe_postpone(&"k".into(), 1_600_000));
+        assert_eq!(due_after(&mut expiries, 1_999), "");
+        assert_eq!(due_after(&mut expiries, 1), "k@1");
+
+        // A clock that is behind does not keep it beyond its counted time.
+        assert!(expiries.maybe_postpone(&"k".into(), 0));
+        assert_eq!(due_after(&mut expiries, 1_000), "k@1");
+        assert!(!expiries.maybe_postpone(&"k".into(), 0));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use quorate::client::{Bounds, Kv, WatchOptions};
 use quorate::node::changes::merge::MergePlan;
 use quorate::types::request::Operation;
 use quorate::types::transaction::{Attempt, Protect, Step};
+use quorate::types::ttl::RESTARTED_MAX;
 use quorate::types::{Key, KeyRange, RequestId, Ttl};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -187,6 +188,25 @@ fn a_copy_ends_with_its_original_unless_it_is_renewed_or_added_to() {
         assert_eq!(join_all(keys.map(|key| exists(&kv, key))).await, [true; 4]);
         sleep(4 * SECOND).await;
         assert_eq!(join_all(keys.map(|key| exists(&kv, key))).await, [false, true, true, false]);
+    });
+}
+
+#[test]
+fn clocks_that_were_ahead_when_a_leader_began_end_no_key() {
+    const YEAR_MS: i64 = 365 * 24 * 3_600_000;
+    simulated(async |cluster| {
+        let (kv, admin) = clients(cluster, &three_shards(cluster).await);
+        let_lead(cluster, &admin, "z", NODES[0]).await;
+        put(&kv, "z".into(), 30 * 24 * 3_600).await;
+
+        NODES.iter().for_each(|node| cluster.clock(*node).set_offset_ms(YEAR_MS));
+        sleep(30 * SECOND).await;
+        let_lead(cluster, &admin, "z", NODES[1]).await;
+        sleep(5 * SECOND).await;
+        NODES.iter().for_each(|node| cluster.clock(*node).set_offset_ms(0));
+
+        sleep(RESTARTED_MAX + 5 * SECOND).await;
+        assert!(exists(&kv, "z").await, "a corrected clock has ended the key");
     });
 }
 
