@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::Instant;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep};
 
 use quorate_api::error::{Error, Result};
 use quorate_api::etcd::command::{Evaluated, evaluate, value_bytes};
@@ -17,12 +17,16 @@ use quorate_api::wire::request::{EtcdAnswer, EtcdCommand, EtcdRequest, EtcdRespo
 use quorate_base::env::sync::Locked;
 use quorate_base::types::keyspace::KeyspaceName;
 use quorate_base::types::{KeyRange, RequestId, Timestamp};
+use quorate_cluster::raft::Leadership;
 
 use crate::memory::abandoned::{Queued, Waiting};
 use crate::memory::budget::Budget;
 
 /// Requests that wait for a writer. Full: rejected as Overloaded; nothing was changed.
 const JOBS_WAITING_MAX: usize = 4_096;
+/// The next writer fetches the times of leases about a second after its node has begun to lead.
+const HANDOVER_MAX: Duration = Duration::from_secs(3);
+const HANDOVER_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A request for the writer.
 pub(super) struct Job {
@@ -135,13 +139,36 @@ pub struct WriterQueue {
     running: RunningWriters,
     /// For keyspaces without a running writer.
     first: mpsc::Sender<(KeyspaceName, Job)>,
-    /// The last session of each keyspace that has ended on this node.
-    ended: Mutex<BTreeMap<KeyspaceName, EndedSession>>,
+    sessions: Mutex<Sessions>,
+}
+
+/// The sessions of the writers on this node.
+#[derive(Default)]
+struct Sessions {
+    /// Each ends when its replica stops leading.
+    running: BTreeMap<KeyspaceName, watch::Receiver<Leadership>>,
+    /// The last session of each keyspace that has ended.
+    ended: BTreeMap<KeyspaceName, EndedSession>,
+}
+
+impl Sessions {
+    /// Whether a next writer is about to fetch times of leases.
+    fn are_awaited(&self) -> bool {
+        let is_ending = |leadership: &watch::Receiver<Leadership>| {
+            !matches!(*leadership.borrow(), Leadership::Leading { .. })
+        };
+        let is_awaited = |session: &EndedSession| {
+            !session.is_fetched && !session.lease_times.is_empty() && session.at.elapsed() < HANDOVER_MAX
+        };
+        self.running.values().any(is_ending) || self.ended.values().any(is_awaited)
+    }
 }
 
 struct EndedSession {
     token: Timestamp,
     lease_times: Vec<TimeLeft>,
+    at: Instant,
+    is_fetched: bool,
 }
 
 /// The other end of a [`WriterQueue`].
@@ -160,7 +187,7 @@ impl WriterQueue {
         let (sender, first) = mpsc::channel(JOBS_WAITING_MAX);
         let running = RunningWriters::default();
         (
-            WriterQueue { running: running.clone(), first: sender, ended: Mutex::default() },
+            WriterQueue { running: running.clone(), first: sender, sessions: Mutex::default() },
             WriterJobs { running, first },
         )
     }
@@ -177,6 +204,11 @@ impl WriterQueue {
         answer.await.map_err(stopping)?
     }
 
+    /// A stopping node waits for this session, until [`WriterQueue::leave_lease_times`].
+    pub(super) fn note_session(&self, keyspace: KeyspaceName, leadership: watch::Receiver<Leadership>) {
+        self.sessions.locked().running.insert(keyspace, leadership);
+    }
+
     /// Keeps the remaining times of leases for the next session. The session with `token` must have given its last answer.
     pub(super) fn leave_lease_times(
         &self,
@@ -184,14 +216,27 @@ impl WriterQueue {
         token: Timestamp,
         lease_times: Vec<TimeLeft>,
     ) {
-        self.ended.locked().insert(keyspace, EndedSession { token, lease_times });
+        let mut sessions = self.sessions.locked();
+        sessions.running.remove(&keyspace);
+        sessions
+            .ended
+            .insert(keyspace, EndedSession { token, lease_times, at: Instant::now(), is_fetched: false });
     }
 
     /// The times that the session with `token` has left.
     pub(crate) fn lease_times(&self, keyspace: &KeyspaceName, token: Timestamp) -> Option<Vec<TimeLeft>> {
-        let ended = self.ended.locked();
-        let session = ended.get(keyspace).filter(|session| session.token == token)?;
+        let mut sessions = self.sessions.locked();
+        let session = sessions.ended.get_mut(keyspace).filter(|session| session.token == token)?;
+        session.is_fetched = true;
         Some(session.lease_times.clone())
+    }
+
+    /// Waits until the next writers have fetched the times of leases. A stopping node calls it after the transfer of its leaders.
+    pub(crate) async fn hand_over_lease_times(&self) {
+        let until = Instant::now() + HANDOVER_MAX;
+        while Instant::now() < until && self.sessions.locked().are_awaited() {
+            sleep(HANDOVER_CHECK_INTERVAL).await;
+        }
     }
 
     fn send(&self, keyspace: KeyspaceName, job: Job) -> Result<()> {

@@ -14,7 +14,8 @@ use quorate::testkit::relay::{Link, Relay, Rule};
 use quorate::wire::proto::etcd::lease_client::LeaseClient;
 use quorate::wire::proto::etcd::maintenance_client::MaintenanceClient;
 use quorate::wire::proto::etcd::{
-    Event, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, StatusRequest,
+    Event, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+    StatusRequest,
 };
 use quorate::wire::proto::etcd_lock::LockRequest;
 use quorate::wire::proto::etcd_lock::lock_client::LockClient;
@@ -22,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use crate::etcd::{connect, newest, open_watch, start_with, write};
-use crate::support::Rig;
+use crate::support::{Rig, until};
 
 const CLIENTS: usize = 6;
 const KILLS: usize = 3;
@@ -222,4 +223,32 @@ async fn locks_never_overlap_and_watches_miss_nothing_when_leaders_are_suspended
         rig.ready(&[0, 1, 2]).await;
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rolling_restart_does_not_begin_a_lease_again() {
+    const TTL_S: i64 = 1_200;
+    const PASSED_S: i64 = 8;
+    let _alone = crate::support::machine::take_all_permits();
+    let mut rig = start_with(3, |options| Processes::new(options).unwrap()).await;
+    let addresses: Vec<String> = (0..3).map(|node| rig.processes.etcd_address(node)).collect();
+    let has_passed = async |node: usize| {
+        let mut leases = LeaseClient::new(connect(&addresses[node]).await);
+        let time = leases.lease_time_to_live(LeaseTimeToLiveRequest { id: LEASE_ID, keys: false }).await;
+        time.is_ok_and(|time| (1..=TTL_S - PASSED_S).contains(&time.into_inner().ttl))
+    };
+    let mut leases = LeaseClient::new(connect(&addresses[0]).await);
+    leases.lease_grant(LeaseGrantRequest { ttl: TTL_S, id: LEASE_ID }).await.unwrap();
+    drop(leases);
+    until("a part of the time has passed", async || has_passed(0).await).await;
+
+    for node in 0..3 {
+        assert!(rig.processes.terminate(node, Duration::from_secs(60)).await.unwrap().success());
+        let stopped = Instant::now();
+        until("the lease has its time", async || has_passed((node + 1) % 3).await).await;
+        assert!(stopped.elapsed().as_secs() < PASSED_S as u64 / 2, "the time of the lease has begun again");
+
+        rig.processes.start(node).unwrap();
+        rig.ready(&[0, 1, 2]).await;
+    }
 }

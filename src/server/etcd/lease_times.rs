@@ -1,8 +1,8 @@
 //! Fetches the remaining times of leases from the node of the previous session, so that a move of the leader begins none again.
 //!
 //! **The times hold only for the very next session**, which is known from the history of the token key. A session in between
-//! may have renewed a lease. A node offers them only after its session has given its last answer. Without an answer, as after a
-//! crash, each lease keeps its full time.
+//! may have renewed a lease. A node offers them only after its session has given its last answer, and waits for the question
+//! before it stops. Without an answer, as after a crash, each lease keeps its full time.
 
 use std::time::Duration;
 

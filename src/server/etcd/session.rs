@@ -130,6 +130,10 @@ impl Session {
         waiting: VecDeque<Job>,
     ) -> VecDeque<Job> {
         self.waiting = waiting;
+        if let Ok(host) = self.keys.host() {
+            host.etcd.note_session(self.keys.keyspace().name.clone(), self.leadership.clone());
+        }
+
         let mut ticks = interval(Duration::from_millis(1_000 / TICKS_PER_S as u64));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The first tick is immediate.

@@ -73,6 +73,7 @@ pub struct Running {
     shutdown_delay: Duration,
     readiness: Readiness,
     members: Arc<Members>,
+    node: HostCell,
     listeners: TaskSet,
     tasks: TaskSet,
     stores: Stores,
@@ -129,6 +130,7 @@ async fn start_parts(options: Options, machine: Machine) -> Result<Running, Star
         shutdown_delay: options.shutdown_delay,
         readiness: servers.readiness,
         members: membership.members,
+        node: servers.node,
         listeners: servers.listeners,
         tasks,
         stores,
@@ -243,8 +245,8 @@ impl Running {
         }
     }
 
-    /// Stops the node in this order: report not ready, wait for the shutdown delay, transfer leadership,
-    /// finish requests, stop the replicas, flush the engine, close the log.
+    /// Stops the node in this order: report not ready, wait for the shutdown delay, transfer leadership and the
+    /// times of leases, finish requests, stop the replicas, flush the engine, close the log.
     pub async fn stop(self) -> Result<(), StartError> {
         self.readiness.stop();
         if !self.shutdown_delay.is_zero() {
@@ -252,8 +254,12 @@ impl Running {
             sleep(self.shutdown_delay).await;
         }
         transfer_leaders(&self.stores.registry).await;
+        if let Ok(host) = self.node.get() {
+            host.etcd.hand_over_lease_times().await;
+        }
         let drained = self.listeners.stop(self.drain_timeout).await;
         let ended = self.tasks.stop(TASK_STOP_MAX).await;
+        drop(self.node);
         self.stores.close().await?;
         drained.and(ended).map_err(internal)
     }
