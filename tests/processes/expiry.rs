@@ -116,6 +116,28 @@ async fn a_restore_revives_no_session_and_outlasts_the_locks_of_the_lost_cluster
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restore_announces_its_wait_for_locks_and_refuses_a_wrong_clock() {
+    let (lost, directory) = (Rig::start_nodes(1, &[]).await, tempfile::tempdir().unwrap());
+    let (nodes, place) = (&lost.endpoints(), directory.path().display());
+    run(nodes, "put cache 1 --ttl 10m").await;
+    run(nodes, "put short 1 --ttl 2s").await;
+    run(nodes, &format!("backup create {place}")).await;
+    until("the short time ends", async || is_gone(nodes, "short").await).await;
+    drop(lost);
+
+    let rig = crate::history::start(1).await;
+    let nodes = &rig.endpoints();
+    let plan = run(nodes, &format!("restore {place} --dry-run")).await;
+    assert!(plan.contains("would wait") && plan.contains("--ignore-locks"), "{plan}");
+    let restored = run(nodes, &format!("restore {place} --ignore-locks")).await;
+    assert!(restored.contains("restored 1 record") && restored.contains("1 expired"), "{restored}");
+
+    crate::history::skip_to(&rig, 5).await;
+    let (_, error) = try_run(nodes, &format!("restore {place} --ignore-locks --again")).await.unwrap_err();
+    assert!(error.contains("ahead of that of this machine"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_import_and_a_restore_keep_the_end_and_the_whole_time_of_a_key() {
     let (rig, directory) = (Rig::start_nodes(1, &[]).await, tempfile::tempdir().unwrap());
     let (nodes, place) = (&rig.endpoints(), directory.path().display());

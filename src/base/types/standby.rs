@@ -19,7 +19,7 @@ pub const USERS_KEY: Key = Key::from_static(b"\0standby/users");
 pub const SOURCE_SETTING: &str = "standby.source";
 /// Has the last progress. It is set before the keys are deleted.
 pub const PROMOTION_SETTING: &str = "standby.promotion";
-/// Begins the name of each setting that records a finished restore.
+/// Begins the name of each setting that records a restore.
 pub const RESTORE_SETTING_PREFIX: &str = "restore.finished.";
 /// Exists in a source while it is closed for the promotion of a standby. Nodes only compare its value.
 pub const CLOSURE_SETTING: &str = "standby.closure";

@@ -44,9 +44,17 @@ pub struct FinishedRestore {
     pub coverage: Coverage,
     /// When it ended, by the clock of the target.
     pub at: Timestamp,
+    /// The ids of the runs that are no longer [unfinished](crate::backup::unfinished).
+    #[serde(default)]
+    pub ended_runs: Vec<String>,
 }
 
 impl FinishedRestore {
+    /// The runs that the finished restores in these settings have ended.
+    pub fn ended_runs(settings: &[Setting]) -> Vec<String> {
+        oldest_first(settings).into_iter().flat_map(|(_, restore)| restore.ended_runs).collect()
+    }
+
     /// The last finished restore that `wanted` would repeat. `own_moment` is the moment of a backup that the target has made
     /// of itself. Such a backup has the results of earlier restores, so it does not repeat them.
     pub fn repeated_by(
@@ -55,7 +63,7 @@ impl FinishedRestore {
         settings: &[Setting],
     ) -> Option<FinishedRestore> {
         let mut finished = oldest_first(settings).into_iter().map(|(_, restore)| restore);
-        finished.rfind(|FinishedRestore { coverage, at }| {
+        finished.rfind(|FinishedRestore { coverage, at, .. }| {
             let is_shared = coverage.shares_keys_with(wanted) || coverage.shares_users_with(wanted);
             is_shared && own_moment.is_none_or(|moment| moment <= *at)
         })

@@ -44,4 +44,5 @@ pub mod proof;
 pub mod restorer;
 pub mod lifetimes;
 pub mod finished;
+pub mod unfinished;
 pub mod etcd;

@@ -54,14 +54,6 @@ pub struct Replacement {
     pub expected: Timestamp,
 }
 
-/// Stores the records whose keys are absent. The records must be in key order.
-pub async fn store_absent(kv: Kv, records: Vec<KeyVersion>) -> Result<Stored> {
-    let total = records.len() as u64;
-    let absent = absent(&kv, records, WAIT).await?;
-    let stored = (absent.len() - replace(&kv, absent, Duration::ZERO).await?.len()) as u64;
-    Ok(Stored { stored, skipped: total - stored })
-}
-
 /// Makes replacements in concurrent writes. They must be in key order. Returns the keys that were not as expected.
 /// Each write to a full keyspace is repeated for `space_wait`.
 pub async fn replace(kv: &Kv, replacements: Vec<Replacement>, space_wait: Duration) -> Result<Vec<Key>> {

@@ -65,11 +65,10 @@ async fn a_copy_that_cannot_be_exact_is_refused_before_any_change() {
     cluster.store(format!("users/{}", "k".repeat(KEY_BYTES_MAX - "users/".len())), "longest");
     cluster.store("taken/1", "without a keyspace");
     place.create(&cluster, &[]).await;
-    let refusals: [(&[&str], &str); 6] = [
+    let refusals: [(&[&str], &str); 5] = [
         (&["--keyspace", "orders", "--as", "users"], "keyspace users exists"),
         (&["--keyspace", "orders", "--as", "orders"], "needs another name"),
         (&["--keyspace", "orders", "--as", "taken"], "keys with the prefix taken/ exist"),
-        (&["--keyspace", "orders", "--as", "old", "--resume"], "--resume needs the --to"),
         (&["--keyspace", "acme", "--as", "old"], "belongs to etcd clients"),
         (&["--keyspace", "users", "--as", "users-old"], "at least 4 characters shorter"),
     ];
@@ -109,7 +108,7 @@ async fn the_refusal_of_a_deleted_keyspace_names_ways_that_work() {
 }
 
 #[tokio::test]
-async fn the_printed_command_continues_an_interrupted_copy_of_the_same_moment() {
+async fn a_repetition_continues_an_interrupted_copy_of_the_same_moment() {
     let (cluster, place) = (with_keyspaces().await, Place::new());
     for number in 0..600 {
         cluster.store(format!("users/k{number:03}"), "then");
@@ -125,27 +124,15 @@ async fn the_printed_command_continues_an_interrupted_copy_of_the_same_moment() 
     cluster.state().puts_left = None;
     let stored = run_in(&cluster, "old", &["export"]).await.lines().count();
     assert!((1..=300).contains(&stored), "{stored}");
-    // The command is also printed at the start, for a restore that is killed.
-    let start = "to continue: quorate --endpoints n1:7400,n2:7400,n3:7400 ";
-    let printed: Vec<&str> =
-        interrupted.err.lines().filter_map(|line| Some(line.split_once(start)?.1)).collect();
-    assert!(printed.len() == 2 && printed[0] == printed[1], "{}", interrupted.err);
 
-    cluster.store("users/later", "now");
-    place.create(&cluster, WITH_KEY).await;
-    assert!(place.refused_by(&cluster, &more, 3).await.contains("keyspace old exists"));
-    // Neither another keyspace nor the same one of another moment can be continued.
-    let then_at = printed[1].split_once("--to ").unwrap().1.split(' ').next().unwrap();
     (0..600).for_each(|number| cluster.store(format!("users/k{number:03}"), "now"));
-    place.create(&cluster, WITH_KEY).await;
-    let now_at = place.listed(&cluster).await.last().unwrap()["timestamp"].as_str().unwrap().to_owned();
-    run_command(&cluster, &["keyspace", "create", "live"]).await;
-    cluster.store("live/mine", "1");
-    for (name, at) in [("live", then_at), ("old", &now_at)] {
-        let other = ["--keyspace", "users", "--as", name, "--resume", "--to", at, "--key-file", "KEYS"];
-        assert!(place.refused_by(&cluster, &other, 3).await.contains("not from this moment"), "{name}");
-    }
-    let resumed = run_command(&cluster, &printed[1].split(' ').collect::<Vec<_>>()).await;
-    assert_eq!(resumed.code, 0, "{}", resumed.err);
+    let (newer, _) = place.create(&cluster, WITH_KEY).await;
+    // Neither another moment nor another keyspace can continue it.
+    let other_moment = [&more[..], &["--backup", &newer]].concat();
+    assert!(place.refused_by(&cluster, &other_moment, 3).await.contains("would mix"));
+    place.refused_by(&cluster, &["--keyspace", "orders", "--as", "old", "--key-file", "KEYS"], 3).await;
+
+    assert_eq!(place.run(&cluster, &[&["restore", "PLACE"][..], &more].concat()).await.code, 0);
     assert_eq!(run_in(&cluster, "old", &["export"]).await, then);
+    assert!(place.refused_by(&cluster, &more, 3).await.contains("keyspace old exists"));
 }

@@ -150,6 +150,9 @@ impl State {
             {
                 placement.internal_settings.insert(name, value);
             }
+            Arrangement::SetSetting { name, value: None } if name.starts_with(RESTORE_SETTING_PREFIX) => {
+                placement.internal_settings.remove(&name);
+            }
             Arrangement::SetSetting { name, value } => {
                 let text = value.clone().unwrap_or_else(|| "5s".to_owned());
                 if !is_of_subject(&name) {

@@ -16,6 +16,7 @@ use crate::backup::choice::{Wanted, WantedKeys};
 use crate::backup::manifest::Manifest;
 use crate::backup::reader::ReadError;
 use crate::backup::store::Store;
+use crate::backup::unfinished::UnfinishedRestore;
 use crate::backup::{catalog, choice, reader};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
@@ -154,9 +155,22 @@ impl BackupArgs {
         )
     }
 
-    /// Whether the options name the same moment whenever they are used.
-    pub fn is_fixed(&self) -> bool {
-        self.to.is_some() && !self.is_relative() || self.backup.is_some()
+    /// Describes the moment that the options name, if that is another one later.
+    pub(super) fn moving_moment(&self) -> Option<String> {
+        match self.to {
+            Some(to) if self.is_relative() => Some(format!("{:?}", to.form)),
+            None if self.backup.is_none() => Some("newest".to_owned()),
+            Some(_) | None => None,
+        }
+    }
+
+    /// The same options for the state of an earlier restore.
+    pub(super) fn fixed_to(&self, earlier: &UnfinishedRestore) -> BackupArgs {
+        let at = earlier.state.at;
+        let to =
+            if earlier.backup.is_some() { None } else { Some(BackupMoment { at, form: Moment::At(at) }) };
+        let from_cluster = self.from_cluster.or(parse_cluster(&earlier.state.source).ok());
+        BackupArgs { backup: earlier.backup.clone(), to, from_cluster, ..self.clone() }
     }
 
     /// Whether `--to` is a time ago, so that the same command means another moment later.

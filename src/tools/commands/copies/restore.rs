@@ -9,42 +9,44 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use futures::stream::{SelectAll, StreamExt, TryStreamExt};
-use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-use quorate_api::wire::request::OverviewQuery;
+use quorate_api::wire::request::{NodeStatus, OverviewQuery};
 use quorate_base::env::clock::Clock;
+use quorate_base::env::rng::Randomness;
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::in_parallel;
 use quorate_base::types::keyspace::{Definition, Keyspace, KeyspaceName};
 use quorate_base::types::overview::Arrangement;
+use quorate_base::types::request::KeyVersion;
 use quorate_base::types::rule::Rule;
-use quorate_base::types::{Key, KeyRange, Timestamp};
+use quorate_base::types::{Key, KeyRange, RequestId, Timestamp};
 use quorate_client::{Admin, Kv};
 
 use crate::backup::chain::{Backup, Chain};
 use crate::backup::finished::Coverage;
 use crate::backup::reader::ReadError;
-use crate::backup::restorer::{Stored, absent, store_absent};
+use crate::backup::restorer::{Stored, WAIT, absent, replace};
 use crate::backup::state::Batch;
 use crate::backup::store::Store;
-use crate::backup::{catalog, definitions, etcd, lifetimes, state, users};
+use crate::backup::unfinished::{RestoredState, UnfinishedRestore};
+use crate::backup::{definitions, etcd, lifetimes, state, users};
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::admin::rule;
 use crate::commands::admin::rule_file::GivenRule;
 use crate::commands::common::context::{Context, until_interrupted};
 use crate::commands::common::failure::{EXIT_BAD_INPUT, Failure};
 use crate::commands::common::progress::Progress;
-use crate::commands::common::render::counted;
-use crate::commands::common::text;
 use crate::commands::copies::backup_common::{check_files, check_hash_keyspaces, problems, with_ticks};
 use crate::commands::copies::new_history;
 pub use crate::commands::copies::restore_args::RestoreArgs;
 use crate::commands::copies::restore_as::Renaming;
-use crate::commands::copies::restore_expiry::Expiry;
+use crate::commands::copies::restore_claim::{Claim, OTHER_RESTORE};
+use crate::commands::copies::restore_expiry::{Expiry, agreed_time_ms};
+use crate::commands::copies::restore_report::{RestorePlan, print_result};
 use crate::commands::copies::restore_selection::Selection;
 use crate::commands::copies::restore_users::{BackupUsers, UsersReport, check_closed};
-use crate::commands::copies::{restore_parts, restore_repeats};
+use crate::commands::copies::{restore_claim, restore_parts, restore_repeats};
 
 /// Batches of about 1 MiB that each part stores at the same time. They are neighbors, because engines store ascending keys faster.
 const BATCHES_AT_ONCE: usize = 8;
@@ -53,7 +55,7 @@ const CLOCK_BEHIND_MAX: Duration = Duration::from_secs(10);
 
 pub async fn run(args: RestoreArgs, context: &Context) -> Result<(), Failure> {
     args.check()?;
-    let (store, chain) = args.backup.open(&args.place, args.wanted_keys(), context).await?;
+    let (store, chain) = restore_claim::open(&args, context).await?;
     chain.backups.iter().try_for_each(Backup::check_key)?;
 
     let mut users = None;
@@ -106,7 +108,7 @@ async fn only_users(
 
     let report = users.restore(&admin, context).await?;
     if report.is_complete() {
-        restore_repeats::record(coverage, chain, &admin, context).await?;
+        restore_repeats::record(coverage, None, chain, &admin, context).await?;
     }
     Ok(report)
 }
@@ -120,7 +122,7 @@ pub(super) async fn all(store: &Store, chain: &Chain, context: &Context) -> Resu
     let (kv, admin) = (context.kv()?.outlasting_overload(), context.admin()?);
     let age = restore.wait_for_clock(&admin).await?;
     restore.prepare(&kv, &admin).await?;
-    restore.store_all(age, None, &kv, &admin).await.map(drop)
+    restore.store_all(age, None, None, &kv, &admin).await.map(drop)
 }
 
 /// What is done with the selected records.
@@ -128,8 +130,8 @@ pub(super) async fn all(store: &Store, chain: &Chain, context: &Context) -> Resu
 enum Handling<'a> {
     Count,
     /// Counts as stored those that the cluster lacks. Gives up on a shard after this time.
-    Compare(&'a Kv, Duration, Option<&'a Expiry>),
-    Store(&'a Kv, Option<&'a Expiry>),
+    Compare(&'a Kv, Duration),
+    Store(&'a Kv, Option<&'a Claim<'a>>),
 }
 
 /// A restore of some keys of a backup.
@@ -174,7 +176,7 @@ impl<'a> Restore<'a> {
     }
 
     async fn run(&self, args: &RestoreArgs, users: Option<&BackupUsers>) -> Result<(), Failure> {
-        let Restore { store, chain, context, .. } = *self;
+        let Restore { chain, context, .. } = *self;
         let kv = context.kv()?.outlasting_overload();
         let admin = context.admin()?;
         let started = Instant::now();
@@ -182,57 +184,87 @@ impl<'a> Restore<'a> {
         if let Some(users) = users {
             users.plan(&admin).await?;
         }
-        self.check_cluster(args, &kv, &admin).await?;
+        let earlier = self.check_cluster(args, &kv, &admin).await?;
         self.check_files().await?;
-        if let Some(renaming) = self.renaming.as_ref().filter(|_| args.resume) {
-            renaming.check_is_begun(store, chain, &kv).await?;
-        }
-
-        let next_step = args.next_step(chain, context);
-        if self.renaming.is_some() || args.backup.is_relative() {
-            // A killed command cannot say it.
-            context.environment.notify(format!("if this restore is interrupted, {next_step}"));
-        }
-
         let age = self.wait_for_clock(&admin).await?;
-        let expiry = if args.lets_keys_expire() { Some(self.expiry(age, &admin).await?) } else { None };
+        let expiry = if args.lets_keys_expire() { Some(self.expiry(args, age, &admin).await?) } else { None };
+
+        let recheck = self.check_repeats(args, &admin);
+        let claim = Claim::take(self.new_run(args), &earlier, args, recheck, &kv, &admin).await?;
         let report = match users {
             Some(users) => users.restore(&admin, context).await?,
             None => UsersReport::default(),
         };
         new_history::before_restore(args, chain, &self.selection, context).await?;
         self.prepare(&kv, &admin).await?;
-        let stored = until_interrupted(self.store_all(age, expiry.as_ref(), &kv, &admin)).await;
-        let stored = stored.map_err(|failure| failure.unfinished("restore", &next_step))?;
+        let stored =
+            until_interrupted(self.store_all(age, expiry.as_ref(), claim.as_ref(), &kv, &admin)).await;
+        let stored = stored.map_err(|failure| match failure.kind {
+            OTHER_RESTORE => failure,
+            _ => failure.unfinished("restore", "to continue, repeat the command when the cause is gone"),
+        })?;
+
         let coverage =
             Coverage { has_users: report.is_complete(), ..args.coverage(&self.selection.covered, chain) };
-        restore_repeats::record(coverage, chain, &admin, context).await?;
+        restore_repeats::record(coverage, claim.as_ref().map(|claim| &claim.own), chain, &admin, context)
+            .await?;
 
         let expired = expiry.as_ref().map_or(0, Expiry::expired);
         print_result(chain, stored, expired, started.elapsed(), &report, context)?;
-        explain_if_nothing(stored, expired, context);
         report.check_none_skipped()
     }
 
-    /// Checks that the cluster can take the keys. Changes nothing.
-    async fn check_cluster(&self, args: &RestoreArgs, kv: &Kv, admin: &Admin) -> Result<(), Failure> {
+    /// The record for a run of this restore.
+    fn new_run(&self, args: &RestoreArgs) -> UnfinishedRestore {
+        let Backup { folder, manifest, .. } = self.chain.last();
+        let (copy_of, keys) = match &self.renaming {
+            Some(renaming) => {
+                (args.keyspace.as_ref().map(KeyspaceName::to_string), vec![renaming.copy.range()])
+            }
+            None => (None, self.selection.application_keys()),
+        };
+        UnfinishedRestore {
+            id: RequestId(Randomness.bytes()).to_string(),
+            state: RestoredState { source: manifest.cluster.clone(), at: self.chain.at, copy_of },
+            backup: (self.chain.at == manifest.timestamp).then(|| folder.name.clone()),
+            options: args.moving_options(),
+            keys,
+        }
+    }
+
+    /// Checks that the cluster can take the keys, and returns its unfinished restores. Changes nothing.
+    async fn check_cluster(
+        &self,
+        args: &RestoreArgs,
+        kv: &Kv,
+        admin: &Admin,
+    ) -> Result<Vec<UnfinishedRestore>, Failure> {
         if !args.users && !args.accept_open {
             check_closed(self.chain, admin, self.context).await?;
         }
+        let earlier = restore_claim::unfinished(admin, None).await?;
         match &self.renaming {
-            Some(renaming) => renaming.check(args.resume, kv, admin).await?,
+            Some(renaming) => renaming.check(&earlier, kv, admin).await?,
             None => self.check_keyspaces(args, admin).await?,
         }
-        if !args.again {
-            restore_repeats::check(&args.coverage(&self.selection.covered, self.chain), self.chain, admin)
-                .await?;
+
+        self.check_repeats(args, admin).await?;
+        if !args.accept_mixed {
+            restore_claim::check_rivals(&self.new_run(args), &earlier, kv).await?;
         }
         for keyspace in self.selection.etcd_keyspaces() {
             if etcd::has_revisions(kv, &keyspace).await? {
                 return Err(etcd_is_in_use(&keyspace, "nothing was changed"));
             }
         }
-        Ok(())
+        Ok(earlier)
+    }
+
+    async fn check_repeats(&self, args: &RestoreArgs, admin: &Admin) -> Result<(), Failure> {
+        if args.again {
+            return Ok(());
+        }
+        restore_repeats::check(&args.coverage(&self.selection.covered, self.chain), self.chain, admin).await
     }
 
     /// Checks that each selected keyspace exists in the same form, or can be created.
@@ -264,7 +296,7 @@ impl<'a> Restore<'a> {
             }
         })?;
         if self.renaming.as_ref().is_some_and(|renaming| renaming.may_have_long_keys(&files)) {
-            self.records(Handling::Count).await?;
+            self.records(Handling::Count, None).await?;
         }
         Ok(())
     }
@@ -278,12 +310,18 @@ impl<'a> Restore<'a> {
         wait_for_clock(admin, first_key.clone(), self.chain.at).await
     }
 
-    /// `age` is that of the restored state. A source is lost before the nodes of its successor start.
-    async fn expiry(&self, age: Duration, admin: &Admin) -> Result<Expiry, Failure> {
-        let target = admin.status(None).await?;
-        let lost_for =
-            if self.chain.is_of(target.cluster) { None } else { Some(Duration::from_secs(target.uptime_s)) };
-        Ok(Expiry::new(self.chain.at.wall_ms() + age.as_millis() as u64, lost_for))
+    /// `age` is that of the restored state.
+    async fn expiry(&self, args: &RestoreArgs, age: Duration, admin: &Admin) -> Result<Expiry, Failure> {
+        let now_ms = agreed_time_ms(self.chain, self.chain.at.wall_ms() + age.as_millis() as u64)?;
+        Ok(Expiry::new(now_ms, self.lost_for(args, Some(&admin.status(None).await?))))
+    }
+
+    /// A source is lost before the nodes of its successor start. `None` if it is the target, or if its locks do not matter.
+    fn lost_for(&self, args: &RestoreArgs, target: Option<&NodeStatus>) -> Option<Duration> {
+        if args.ignore_locks || target.is_some_and(|target| self.chain.is_of(target.cluster)) {
+            return None;
+        }
+        Some(Duration::from_secs(target.map_or(0, |target| target.uptime_s)))
     }
 
     /// Creates what must exist before the records.
@@ -309,10 +347,12 @@ impl<'a> Restore<'a> {
         &self,
         age: Duration,
         expiry: Option<&Expiry>,
+        claim: Option<&Claim<'_>>,
         kv: &Kv,
         admin: &Admin,
     ) -> Result<Stored, Failure> {
-        let (stored, _) = self.records_in(&self.split(admin).await, Handling::Store(kv, expiry)).await?;
+        let (stored, _) =
+            self.records_in(&self.split(admin).await, Handling::Store(kv, claim), expiry).await?;
         for keyspace in self.selection.etcd_keyspaces() {
             let created = admin.arrange(Arrangement::CreateKeyspace(keyspace.clone()), None).await;
             // Otherwise the first request of an etcd client creates it.
@@ -323,6 +363,9 @@ impl<'a> Restore<'a> {
         self.define(definitions::is_limit, admin).await?;
         if let Some(expiry) = expiry {
             expiry.wait_for_locks(self.context).await;
+        }
+        if let Some(claim) = claim {
+            claim.check().await?;
         }
         // Last and without a pause, since a keyspace with a revision is not restored again.
         for keyspace in self.selection.etcd_keyspaces() {
@@ -352,8 +395,12 @@ impl<'a> Restore<'a> {
     }
 
     /// Reads and handles the selected records.
-    async fn records(&self, handling: Handling<'_>) -> Result<(Stored, Progress<'a>), Failure> {
-        self.records_in(std::slice::from_ref(&self.selection.range), handling).await
+    async fn records(
+        &self,
+        handling: Handling<'_>,
+        expiry: Option<&Expiry>,
+    ) -> Result<(Stored, Progress<'a>), Failure> {
+        self.records_in(std::slice::from_ref(&self.selection.range), handling, expiry).await
     }
 
     /// The same for all parts of the selected range at once.
@@ -361,6 +408,7 @@ impl<'a> Restore<'a> {
         &self,
         parts: &[KeyRange],
         handling: Handling<'_>,
+        expiry: Option<&Expiry>,
     ) -> Result<(Stored, Progress<'a>), Failure> {
         let action = if matches!(handling, Handling::Store(..)) { "restored" } else { "read" };
         let bytes = self.chain.files(&self.selection.range).full_bytes();
@@ -368,8 +416,9 @@ impl<'a> Restore<'a> {
         let mut batches = SelectAll::new();
         for part in parts {
             let read = state::read(self.store, self.chain, part);
-            batches
-                .push(read.map(move |batch| self.batch(batch, handling)).buffer_unordered(BATCHES_AT_ONCE));
+            batches.push(
+                read.map(move |batch| self.batch(batch, handling, expiry)).buffer_unordered(BATCHES_AT_ONCE),
+            );
         }
         let stored = batches.try_fold(Stored::default(), async |mut all, (stored, records, file_bytes)| {
             progress.locked().advance(records, file_bytes);
@@ -387,6 +436,7 @@ impl<'a> Restore<'a> {
         &self,
         batch: Result<Batch, ReadError>,
         handling: Handling<'_>,
+        expiry: Option<&Expiry>,
     ) -> Result<(Stored, u64, u64), Failure> {
         let Batch { mut records, file_bytes, .. } = batch?;
         records.retain(|record| self.selection.takes(record));
@@ -396,22 +446,18 @@ impl<'a> Restore<'a> {
             }
         }
         let count = records.len() as u64;
-        if let Handling::Compare(_, _, Some(expiry)) | Handling::Store(_, Some(expiry)) = handling {
-            expiry.apply(&mut records);
-        } else {
-            lifetimes::keep_expired(&mut records);
+        match expiry {
+            Some(expiry) => expiry.apply(&mut records),
+            None => lifetimes::keep_expired(&mut records),
         }
 
+        let valid = records.len() as u64;
         let stored = match handling {
-            Handling::Count => Stored::default(),
-            Handling::Compare(kv, deadline, _) => {
-                let valid = records.len() as u64;
-                let stored = absent(kv, records, deadline).await?.len() as u64;
-                Stored { stored, skipped: valid - stored }
-            }
-            Handling::Store(kv, _) => in_parallel(store_absent(kv.clone(), records)).await?,
-        };
-        Ok((stored, count, file_bytes))
+            Handling::Count => return Ok((Stored::default(), count, file_bytes)),
+            Handling::Compare(kv, deadline) => absent(kv, records, deadline).await?.len(),
+            Handling::Store(kv, claim) => store_absent(kv, records, claim).await?,
+        } as u64;
+        Ok((Stored { stored, skipped: valid - stored }, count, file_bytes))
     }
 
     /// Creates those of the selected keyspaces, rules and settings that are due and that the cluster lacks.
@@ -458,37 +504,30 @@ impl<'a> Restore<'a> {
         problems: &[String],
         users: &UsersReport,
     ) -> Result<(), Failure> {
-        let expiry = args.lets_keys_expire().then(|| Expiry::new(Clock::system().wall_ms(), None));
-        let (compared, progress) = match self.compare(args, expiry.as_ref()).await {
+        let deadline = self.context.global.timeout.unwrap_or(NODE_DEADLINE);
+        let target = async { self.context.admin().ok()?.status(Some(deadline)).await.ok() }.await;
+        let lost_for = self.lost_for(args, target.as_ref());
+        let new_expiry = || args.lets_keys_expire().then(|| Expiry::new(Clock::system().wall_ms(), lost_for));
+
+        let mut expiry = new_expiry();
+        let (compared, progress) = match self.compare(args, deadline, expiry.as_ref()).await {
             Ok((compared, progress)) => (Some(compared), progress),
             Err(failure) => {
-                let (_, progress) = self.records(Handling::Count).await?;
+                expiry = new_expiry();
+                let (_, progress) = self.records(Handling::Count, expiry.as_ref()).await?;
                 self.context.note(&format!("the records were not compared with the cluster: {failure}"));
                 (None, progress)
             }
         };
-        let missing = compared.map(|compared| compared.stored);
-        let expired = compared.map(|_| expiry.as_ref().map_or(0, Expiry::expired));
-        let Backup { folder, manifest, .. } = self.chain.last();
-        let (name, time, records) =
-            (&folder.name, catalog::time_of(self.chain.written_up_to()), progress.records());
-        let object = json!({
-            "backup": name, "cluster": manifest.cluster, "time": time, "records": records, "bytes": progress.bytes(),
-            "complete": problems.is_empty(), "missing": missing, "expired": expired,
-        });
-        let lacking =
-            missing.map(|missing| format!("; the cluster lacks {missing} of them")).unwrap_or_default();
-        let line = format!(
-            "backup {name} of cluster {} has {} as of {time}{lacking}{}; nothing was changed",
-            manifest.cluster,
-            counted(records, "record"),
-            remark_on_expired(expired.unwrap_or(0))
-        );
-        self.context.print_result(users.add_to(object), &[&[line][..], problems].concat().join("\n"))?;
-        if let Some(compared) = compared {
-            explain_if_nothing(compared, expired.unwrap_or(0), self.context);
-        }
-        Ok(())
+
+        let plan = RestorePlan {
+            records: progress.records(),
+            bytes: progress.bytes(),
+            compared,
+            expired: expiry.as_ref().map_or(0, Expiry::expired),
+            lock_wait: expiry.as_ref().map_or(Duration::ZERO, Expiry::lock_wait),
+        };
+        plan.print(self.chain, problems, users, self.context)
     }
 
     /// Counts the selected records that the cluster lacks, and warns if it would refuse them. Fails soon without a
@@ -496,10 +535,10 @@ impl<'a> Restore<'a> {
     async fn compare(
         &self,
         args: &RestoreArgs,
+        deadline: Duration,
         expiry: Option<&Expiry>,
     ) -> Result<(Stored, Progress<'a>), Failure> {
         let (kv, admin) = (self.context.kv()?, self.context.admin()?);
-        let deadline = self.context.global.timeout.unwrap_or(NODE_DEADLINE);
         let range = self.renaming.as_ref().map_or(self.selection.range.clone(), |it| it.copy.range());
         etcd::has_keys(&self.context.separate_kv(0, deadline)?, range).await?;
         // The check for --as needs the right to write.
@@ -509,8 +548,25 @@ impl<'a> Restore<'a> {
         {
             self.context.note(&format!("warning: the restore would be refused: {refusal}"));
         }
-        self.records(Handling::Compare(&kv, deadline, expiry)).await
+        self.records(Handling::Compare(&kv, deadline), expiry).await
     }
+}
+
+/// Stores the records whose keys are absent, and returns their number. The records must be in key order.
+async fn store_absent(
+    kv: &Kv,
+    records: Vec<KeyVersion>,
+    claim: Option<&Claim<'_>>,
+) -> Result<usize, Failure> {
+    let reader = kv.clone();
+    let missing = in_parallel(async move { absent(&reader, records, WAIT).await }).await?;
+    if let Some(claim) = claim {
+        claim.maybe_check().await?;
+    }
+
+    let (count, writer) = (missing.len(), kv.clone());
+    let skipped = in_parallel(async move { replace(&writer, missing, Duration::ZERO).await }).await?;
+    Ok(count - skipped.len())
 }
 
 /// Why a cluster with the `known` keyspaces cannot take one of the backup.
@@ -526,28 +582,6 @@ fn conflict(keyspace: &Keyspace, known: &[Definition]) -> Option<String> {
             )
         }),
     }
-}
-
-/// Says why there is no record to restore. That is no error, but seldom what the user expects.
-fn explain_if_nothing(Stored { stored, skipped }: Stored, expired: u64, context: &Context) {
-    let earlier = "if keys were deleted before that moment, choose an earlier one with --to";
-    match (stored, skipped) {
-        (0, _) if expired > 0 => context
-            .note("nothing to restore: the keys that the cluster lacks have expired; to restore them, add --keep-expired"),
-        (0, 0) => {
-            context.note(&format!("nothing to restore: the backup has none of the selected keys; {earlier}"))
-        }
-        (0, _) => context.note(
-            &format!(
-                "nothing to restore: the cluster has all selected keys of the backup, and they are never overwritten; \
-                 {earlier}; to get earlier values back, use `quorate revert`"
-            )),
-        _ => {}
-    }
-}
-
-fn remark_on_expired(count: u64) -> String {
-    if count == 0 { String::new() } else { format!("; {count} expired and left out") }
 }
 
 fn definitions_of(chain: &Chain) -> Result<Vec<Arrangement>, Failure> {
@@ -588,28 +622,6 @@ async fn wait_for_clock(admin: &Admin, key: Key, at: Timestamp) -> Result<Durati
     }
     sleep(behind).await;
     Ok(Duration::from_millis(clock.clock_ms.saturating_sub(time_ms)))
-}
-
-fn print_result(
-    chain: &Chain,
-    Stored { stored, skipped }: Stored,
-    expired: u64,
-    took: Duration,
-    users: &UsersReport,
-    context: &Context,
-) -> Result<(), Failure> {
-    let (name, seconds) = (&chain.last().folder.name, took.as_secs_f64());
-    let (records, time) = (counted(stored, "record"), catalog::time_of(chain.written_up_to()));
-    let line = format!(
-        "restored {records} as of {time} from backup {name} in {seconds:.1} s; {skipped} existed and were kept{}",
-        remark_on_expired(expired)
-    );
-    let timestamp = text::timestamp(chain.at);
-    let object = json!({
-        "backup": name, "time": time, "timestamp": timestamp, "restored": stored, "skipped": skipped,
-        "expired": expired, "seconds": seconds,
-    });
-    context.print_result(users.add_to(object), &line)
 }
 
 fn etcd_is_in_use(keyspace: &Keyspace, effect: &str) -> Failure {

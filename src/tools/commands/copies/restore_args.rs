@@ -1,6 +1,7 @@
 //! The options of `quorate restore`, and the commands that its messages suggest.
 
 use clap::Args;
+use serde_json::json;
 
 use quorate_base::types::KeyRange;
 use quorate_base::types::command::shell_word;
@@ -11,20 +12,21 @@ use crate::backup::choice::WantedKeys;
 use crate::backup::finished::Coverage;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
-use crate::commands::common::text;
 use crate::commands::copies::backup_choice::BackupArgs;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Restores keyspaces, placement rules, settings and records. Keys, keyspaces, rules and settings that
-the cluster has are not changed, so an interrupted restore is continued by the same command.
-Limits are set after the records. A finished restore is repeated only with --again.
+the cluster has are not changed. Limits are set after the records.
+
+After an interruption, the same command continues with the same moment, also if there are newer
+backups. Another moment needs an empty range. A finished restore is repeated only with --again.
 
 Let clients in after the end, since they would not find the keys that are still missing.
 
-Keys get their remaining time to live, and expired ones are left out. A key with up to 10 minutes may
-be a lock that was renewed after the backup. So the command ends only when the new cluster has run for
-the longest of these times.
+Keys end when they would have ended in their cluster, and expired ones are left out. A key with a time
+to live of up to 10 minutes may be a lock that was renewed after the backup. So the command ends only
+when the new cluster has run for the longest of these times.
 
 Keys of etcd clients are restored into a cluster whose etcd API was not used yet. The API answers
 UNAVAILABLE until the end. Clients then read all keys again, since earlier revisions are compacted.
@@ -64,9 +66,6 @@ pub struct RestoreArgs {
     /// Restore the keyspace into a new one with this name, beside the original
     #[arg(long = "as", value_name = "NAME", requires = "keyspace", conflicts_with = "prefix")]
     pub(super) new_name: Option<KeyspaceName>,
-    /// With --as: continue an interrupted restore. Needs its --to or --backup
-    #[arg(long, requires = "new_name")]
-    pub(super) resume: bool,
     /// Leave out this keyspace with its rules and its limit; can be repeated
     #[arg(long, value_name = "NAME", conflicts_with = "keyspace")]
     pub(super) without_keyspace: Vec<KeyspaceName>,
@@ -88,6 +87,12 @@ pub struct RestoreArgs {
     /// Give every key its full time to live again, also a key that has expired since the backup
     #[arg(long)]
     pub(super) keep_expired: bool,
+    /// Do not wait for locks that clients of the lost cluster may still hold
+    #[arg(long)]
+    pub(super) ignore_locks: bool,
+    /// Restore although the cluster has keys from an unfinished restore of another moment
+    #[arg(long)]
+    pub(super) accept_mixed: bool,
     /// Restore a backup that is not complete
     #[arg(long)]
     pub(super) accept_incomplete: bool,
@@ -98,14 +103,12 @@ pub struct RestoreArgs {
 
 impl RestoreArgs {
     pub(super) fn check(&self) -> Result<(), Failure> {
-        let reason = if self.resume && !self.backup.is_fixed() {
-            "--resume needs the --to or --backup that the interrupted restore has printed"
-        } else if self.users && self.new_name.is_some() {
-            "--users cannot be used with --as, since the roles name the original keys"
-        } else {
-            return Ok(());
-        };
-        Err(Failure::bad_input(format!("{reason}; nothing was changed")))
+        if self.users && self.new_name.is_some() {
+            return Err(Failure::bad_input(
+                "--users cannot be used with --as, since the roles name the original keys; nothing was changed",
+            ));
+        }
+        Ok(())
     }
 
     /// A copy under another name is for looking at the keys of that moment.
@@ -131,17 +134,12 @@ impl RestoreArgs {
         }
     }
 
-    /// How to continue after an interruption.
-    pub(super) fn next_step(&self, chain: &Chain, context: &Context) -> String {
-        let (Some(keyspace), Some(new_name)) = (&self.keyspace, &self.new_name) else {
-            let moment =
-                self.backup.is_relative().then(|| format!(" with --to {}", text::timestamp(chain.at)));
-            return format!(
-                "to continue, repeat the command{} when the cause is gone",
-                moment.unwrap_or_default()
-            );
-        };
-        format!("to continue: {}", self.command_as(keyspace, new_name.as_str(), " --resume", chain, context))
+    /// Identifies the repetitions of this command, if they would choose another moment.
+    pub(super) fn moving_options(&self) -> Option<String> {
+        let (keyspace, new_name) = (self.keyspace.as_ref(), self.new_name.as_ref());
+        let keys =
+            [self.prefix.as_deref(), keyspace.map(KeyspaceName::as_str), new_name.map(KeyspaceName::as_str)];
+        Some(json!([self.backup.moving_moment()?, keys]).to_string())
     }
 
     /// The command that restores a keyspace of the same moment under another name.
@@ -149,14 +147,13 @@ impl RestoreArgs {
         &self,
         keyspace: &KeyspaceName,
         new_name: &str,
-        switch: &str,
         chain: &Chain,
         context: &Context,
     ) -> String {
         let (unencrypted, backup) = self.backup.repeated(chain);
         let incomplete = if self.accept_incomplete { " --accept-incomplete" } else { "" };
         let open = if self.accept_open { " --accept-open" } else { "" };
-        let words = format!("restore {}{switch}{unencrypted}{incomplete}{open}", shell_word(&self.place));
+        let words = format!("restore {}{unencrypted}{incomplete}{open}", shell_word(&self.place));
         let flags = [vec![("keyspace", keyspace.to_string()), ("as", new_name.to_owned())], backup].concat();
         context.command(&words, &flags)
     }
@@ -176,7 +173,7 @@ impl RestoreArgs {
             let is_free = |new: &KeyspaceName| known.iter().all(|known| known.keyspace.name != *new);
             let new_name = format!("{name}-restored").parse().ok().filter(is_free);
             let new_name = new_name.as_ref().map_or("NEW-NAME", KeyspaceName::as_str);
-            let command = self.command_as(name, new_name, "", chain, context);
+            let command = self.command_as(name, new_name, chain, context);
             format!(
                 "\nto restore it under another name, with a moment in --to at which it had its keys: {command}"
             )

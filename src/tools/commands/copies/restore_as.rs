@@ -4,25 +4,23 @@
 
 use std::time::Duration;
 
-use futures::TryStreamExt;
 use tokio::time::{Instant, sleep};
 
 use quorate_api::wire::request::OverviewQuery;
 use quorate_base::types::key::KEY_BYTES_MAX;
 use quorate_base::types::keyspace::{Definition, Keyspace, KeyspaceName};
 use quorate_base::types::overview::{Arrangement, Overview};
-use quorate_base::types::request::{Condition, KeyValue, KeyVersion, Operation};
+use quorate_base::types::request::{Condition, Operation};
 use quorate_base::types::rule::{Rule, bounds_inside, rule_of};
 use quorate_base::types::shard::Replica;
 use quorate_base::types::{Key, KeyRange, Timestamp};
-use quorate_client::kv::{ScanOptions, WriteOptions};
+use quorate_client::kv::WriteOptions;
 use quorate_client::{Admin, Kv};
 
-use crate::backup::chain::{Chain, Files};
+use crate::backup::chain::Files;
 use crate::backup::definitions::read_replicas_of;
 use crate::backup::etcd::has_keys;
-use crate::backup::state;
-use crate::backup::store::Store;
+use crate::backup::unfinished::UnfinishedRestore;
 use crate::commands::admin::rule;
 use crate::commands::admin::rule_file::GivenRule;
 use crate::commands::common::context::Context;
@@ -72,8 +70,15 @@ impl Renaming {
         longest + self.copy.prefix.len() > KEY_BYTES_MAX + self.original.prefix.len()
     }
 
-    /// Checks that the keys of two moments cannot mix. Changes nothing.
-    pub(super) async fn check(&self, is_resumed: bool, kv: &Kv, admin: &Admin) -> Result<(), Failure> {
+    /// Checks that the keys of two moments cannot mix. Only an `unfinished` restore may have created the copy. Changes nothing.
+    pub(super) async fn check(
+        &self,
+        unfinished: &[UnfinishedRestore],
+        kv: &Kv,
+        admin: &Admin,
+    ) -> Result<(), Failure> {
+        let is_begun =
+            unfinished.iter().any(|run| run.state.copy_of.is_some() && run.keys == [self.copy.range()]);
         let Keyspace { name, prefix, .. } = &self.copy;
         let (known, has_keys) = (admin.keyspaces(None).await?, has_keys(kv, self.copy.range()).await?);
         // The condition never holds. So this only fails without the right to write, or in a standby.
@@ -84,13 +89,8 @@ impl Renaming {
             Some(Definition { retired: true, .. }) => Err(refused(format!(
                 "keyspace {name} was deleted, and its name is not used again; choose another one"
             ))),
-            Some(Definition { keyspace, .. }) if is_resumed && *keyspace == self.copy => Ok(()),
-            Some(_) if is_resumed => Err(refused(format!(
-                "keyspace {name} exists with another prefix or layout; choose another name"
-            ))),
-            Some(_) => Err(refused(format!(
-                "keyspace {name} exists; choose another name, or continue an interrupted restore with its --to and --resume"
-            ))),
+            Some(Definition { keyspace, .. }) if is_begun && *keyspace == self.copy => Ok(()),
+            Some(_) => Err(refused(format!("keyspace {name} exists; choose another name"))),
             None if has_keys => Err(refused(format!(
                 "keys with the prefix {} exist; choose another name",
                 prefix.escape_ascii()
@@ -104,32 +104,6 @@ impl Renaming {
                 None => Ok(()),
             },
         }
-    }
-
-    /// Checks that the copy has only records of this backup, as after an interrupted restore of it. Changes nothing.
-    pub(super) async fn check_is_begun(&self, store: &Store, chain: &Chain, kv: &Kv) -> Result<(), Failure> {
-        let mut batches = state::read(store, chain, &self.original.range());
-        let mut records = Vec::new().into_iter();
-        let mut pages = kv.per_shard().scan(ScanOptions::of(self.copy.range()));
-        while let Some(page) = pages.try_next().await? {
-            for KeyValue { key, versioned } in page.items {
-                let key = self.original.with_prefix(&key[self.copy.prefix.len()..]);
-                let mut found = records.find(|record: &KeyVersion| record.key >= key);
-                while found.is_none()
-                    && let Some(batch) = batches.try_next().await?
-                {
-                    records = batch.records.into_iter();
-                    found = records.find(|record| record.key >= key);
-                }
-                if found.is_none_or(|record| record.key != key || record.value != Some(versioned.value)) {
-                    return Err(refused(format!(
-                        "keyspace {} has records that are not from this moment, so its restore cannot be continued; choose another name",
-                        self.copy.name
-                    )));
-                }
-            }
-        }
-        Ok(())
     }
 
     /// Creates the keyspace with the placement rules of the original: its current ones, or those in `definitions` if the cluster

@@ -7,6 +7,7 @@ use quorate_client::Admin;
 use crate::backup::catalog::time_of;
 use crate::backup::chain::Chain;
 use crate::backup::finished::{Coverage, FinishedRestore};
+use crate::backup::unfinished::UnfinishedRestore;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 
@@ -33,9 +34,10 @@ pub(super) async fn check(wanted: &Coverage, chain: &Chain, admin: &Admin) -> Re
     Err(Failure::bad_input(refusal).with_kind("ALREADY_RESTORED"))
 }
 
-/// Records the end of a restore in its cluster.
+/// Records the end of a restore in its cluster. `run` is its record, if it has one.
 pub(super) async fn record(
     coverage: Coverage,
+    run: Option<&UnfinishedRestore>,
     chain: &Chain,
     admin: &Admin,
     context: &Context,
@@ -45,7 +47,8 @@ pub(super) async fn record(
             .unfinished("restore", "only its end is not recorded; repeat the command with --without-etcd")
     };
     let overview = admin.overview(OverviewQuery::default(), None).await.map_err(unfinished)?;
-    let finished = FinishedRestore { coverage, at: overview.at.max(chain.at) };
+    let ended_runs = run.map(|run| run.ended_runs(&overview.settings)).unwrap_or_default();
+    let finished = FinishedRestore { coverage, at: overview.at.max(chain.at), ended_runs };
 
     for call in finished.calls_to_record(&overview.settings) {
         match admin.arrange(call, None).await {
@@ -54,6 +57,11 @@ pub(super) async fn record(
             }
             recorded => recorded.map_err(unfinished)?,
         }
+    }
+
+    for call in run.iter().flat_map(|run| run.calls_after_end(&overview.settings)) {
+        // The restore has finished. The next one removes what is left.
+        let _ = admin.arrange(call, None).await;
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_api::etcd::names;
 use quorate_api::standby_record::revisions_in;
-use quorate_base::types::keyspace::{Keyspace, in_etcd_keyspace};
+use quorate_base::types::keyspace::{Keyspace, in_etcd_keyspace, outside_etcd};
 use quorate_base::types::limits::Limited;
 use quorate_base::types::overview::Arrangement;
 use quorate_base::types::request::KeyVersion;
@@ -69,6 +69,18 @@ impl Selection {
     pub(super) fn etcd_keyspaces(&self) -> Vec<Keyspace> {
         let names = self.etcd.keys().filter_map(|name| name.parse().ok());
         names.map(Keyspace::for_etcd).collect()
+    }
+
+    /// The ranges that get the keys of applications. Among the keys of etcd clients, an empty cluster has others too.
+    pub(super) fn application_keys(&self) -> Vec<KeyRange> {
+        let mut ranges: Vec<KeyRange> = self.covered.iter().flat_map(outside_etcd).collect();
+        for keyspace in self.etcd_keyspaces() {
+            ranges.extend(
+                [names::records(&KeyRange::ALL), names::leases()].map(|it| keyspace.stored_range(&it)),
+            );
+        }
+        ranges.retain(|range| !range.is_empty());
+        ranges
     }
 
     pub(super) fn newest_revision(&self, keyspace: &Keyspace) -> i64 {
