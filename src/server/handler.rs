@@ -50,7 +50,7 @@ use crate::host::{ClusterView, Host, LocalReplicas};
 use crate::host_cell::HostCell;
 use crate::keys::key_requests::{has_changed, serve_authorized, serve_keys};
 use crate::keys::standby::Guarded;
-use crate::keys::{key_history, keyspace_driver, scan_driver, standby, transactions};
+use crate::keys::{key_history, keyspace_driver, range_checks, scan_driver, standby, transactions};
 use crate::memory::answer_sizes;
 use crate::memory::budgets::{Receiver, Wait};
 use crate::memory::room::{self, Attempt, Need};
@@ -239,6 +239,11 @@ fn serve_by_kind<'a>(host: &'a Host, call: Call, context: Context<'a>) -> BoxFut
         Request::Keys(KeyRequest::KeyHistory(wanted)) => key_history::serve(host, wanted, context)
             .map_ok(|page| Response::Keys(KeyResponse::KeyHistory(page)))
             .boxed(),
+        Request::Keys(KeyRequest::CheckRanges(check)) if !context.is_forwarded => {
+            range_checks::serve(host, check, context)
+                .map_ok(|changed| Response::Keys(KeyResponse::CheckRanges(changed)))
+                .boxed()
+        }
         Request::Keys(KeyRequest::Scan(scan)) if !context.is_forwarded => {
             scan_driver::serve(host, scan, context)
                 .map_ok(|page| Response::Keys(KeyResponse::Scan(page)))

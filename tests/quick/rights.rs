@@ -24,10 +24,10 @@ use quorate::types::{
 };
 use quorate::wire::proto::DESCRIPTORS;
 use quorate::wire::request::{
-    AddReplica, AdminRequest, AdminResponse, BatchGet, BeginHistory, Get, GroupStatus, HoldHistory,
-    KeyRequest, NodeStatus, OverviewQuery, RaiseTimestamp, ReadChanges, ReplicaName, Request, Response,
-    RoutingRequest, RoutingResponse, Scan, ScanMoment, ShardRoute, SplitShard, StatusQuery, TransferLeader,
-    WatchShard,
+    AddReplica, AdminRequest, AdminResponse, BatchGet, BeginHistory, CheckRanges, Get, GroupStatus,
+    HoldHistory, KeyRequest, NodeStatus, OverviewQuery, RaiseTimestamp, RangeAction, ReadChanges, ReadRange,
+    ReplicaName, Request, Response, RoutingRequest, RoutingResponse, Scan, ScanMoment, ShardRoute,
+    SplitShard, StatusQuery, TransferLeader, WatchShard,
 };
 
 const KNOWN: Need = Need::Level(Level::None);
@@ -48,6 +48,7 @@ fn rows() -> Vec<(&'static str, Need, Request)> {
         ("Kv/Get", Need::Keys, Request::Keys(get("k"))),
         ("Kv/BatchGet", Need::Keys, Request::Keys(batch_get(&["k"]))),
         ("Kv/KeyHistory", Need::Keys, Request::Keys(key_history("k"))),
+        ("Kv/CheckRanges", Need::Keys, Request::Keys(check_ranges(&["k"], RangeAction::Check))),
         ("Kv/Scan", Need::Keys, Request::Keys(scan(KeyRange::ALL))),
         ("Kv/Put", Need::Keys, Request::Keys(write(vec![put("k")]))),
         ("Kv/Delete", Need::Keys, Request::Keys(write(vec![Mutation::Delete { key: "k".into() }]))),
@@ -113,6 +114,12 @@ fn read_changes(range: KeyRange) -> KeyRequest {
 
 fn key_history(key: &'static str) -> KeyRequest {
     KeyRequest::KeyHistory(KeyHistory { key: key.into(), below: None, limit: None })
+}
+
+fn check_ranges(prefixes: &[&str], action: RangeAction) -> KeyRequest {
+    let read =
+        |prefix: &&str| ReadRange { range: KeyRange::of_prefix(prefix.as_bytes()), as_of: Timestamp(1) };
+    KeyRequest::CheckRanges(CheckRanges { ranges: prefixes.iter().map(read).collect(), action })
 }
 
 fn follow(range: KeyRange) -> KeyRequest {
@@ -237,6 +244,7 @@ fn every_key_of_a_request_needs_a_right() {
     let allowed = [
         get("r/1"),
         key_history("r/1"),
+        check_ranges(&["r/"], RangeAction::Check),
         batch_get(&["r/1", "r/2"]),
         scan(KeyRange::of_prefix(b"r/")),
         keys_written(exists("r/1"), vec![put("w/1"), put("w/2")]),
@@ -252,6 +260,9 @@ fn every_key_of_a_request_needs_a_right() {
     let refused = [
         get("w/1"),
         key_history("w/1"),
+        check_ranges(&["r/", "w/"], RangeAction::Check),
+        check_ranges(&["r/"], RangeAction::BeginDelay(7.try_into().unwrap())),
+        check_ranges(&["r/"], RangeAction::EndDelay(7.try_into().unwrap())),
         batch_get(&["r/1", "s"]),
         scan(KeyRange::ALL),
         scan(KeyRange { start: "r/5".into(), end: Some("s".into()) }),

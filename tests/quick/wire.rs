@@ -52,14 +52,14 @@ use quorate::wire::proto::v1::kv_client::KvClient;
 use quorate::wire::proto::v1::placement_client::PlacementClient;
 use quorate::wire::request::{
     APPENDS_IN_FLIGHT_MAX, AddReplica, AdminRequest, AdminResponse, AppendRequest, AppendResponse, BatchGet,
-    BecomeLeader, BeginHistory, Call, ChangesPage, Channel, Check, CheckResult, Confirmation,
+    BecomeLeader, BeginHistory, Call, ChangesPage, Channel, Check, CheckRanges, CheckResult, Confirmation,
     ConsistentSnapshot, CreateReplica, Creation, Fitness, FormRequest, FormResponse, Get, GroupStatus,
     HashedRange, HoldHistory, InitialNode, InternalRequest, InternalResponse, JoinRequest, JoinResponse,
     KeyRequest, KeyResponse, Lineage, MembershipStatus, NodeStatus, Page, QuietAnswer, QuietHeartbeat,
-    QuietHeartbeats, RaftRequest, RaftResponse, RaiseTimestamp, ReadChanges, ReadableShard, ReplicaName,
-    Request, Response, Route, RoutingRequest, RoutingResponse, Scan, ScanMoment, Service, ShardRoute,
-    SnapshotHeader, SplitShard, StatusQuery, TransferLeader, Unordered, VoteRequest, VoteResponse,
-    WatchShard, WatchedShard,
+    QuietHeartbeats, RaftRequest, RaftResponse, RaiseTimestamp, RangeAction, ReadChanges, ReadRange,
+    ReadableShard, ReplicaName, Request, Response, Route, RoutingRequest, RoutingResponse, Scan, ScanMoment,
+    Service, ShardRoute, SnapshotHeader, SplitShard, StatusQuery, TransferLeader, Unordered, VoteRequest,
+    VoteResponse, WatchShard, WatchedShard,
 };
 use quorate::wire::status;
 use quorate::wire::status::SentCall;
@@ -360,6 +360,10 @@ impl RecordingNode {
                     history_ms: 3,
                     clock_ms: 4,
                 })))
+            }
+            Request::Keys(KeyRequest::CheckRanges(check)) => {
+                let changed = if check.action == RangeAction::Check { Some(1) } else { None };
+                Response::Keys(KeyResponse::CheckRanges(changed))
             }
             Request::Keys(KeyRequest::KeyHistory(wanted)) => {
                 let deletion = KeyVersion { key: wanted.key, value: None, version: Timestamp(3), ttl: None };
@@ -955,6 +959,9 @@ fn one_of_each_request() -> Vec<Request> {
             below: Some(Timestamp(7)),
             limit: 2.try_into().ok(),
         })),
+        check_ranges(RangeAction::Check),
+        check_ranges(RangeAction::BeginDelay(7.try_into().unwrap())),
+        check_ranges(RangeAction::EndDelay(7.try_into().unwrap())),
         read_changes(None),
         read_changes(Some(Timestamp(7))),
         follow(None, None),
@@ -1021,12 +1028,19 @@ fn one_of_each_request() -> Vec<Request> {
         .collect()
 }
 
+fn check_ranges(action: RangeAction) -> Request {
+    let read = |range| ReadRange { range, as_of: Timestamp(7) };
+    let ranges = vec![read(KeyRange::ALL), read(KeyRange::of_key(b"k"))];
+    Request::Keys(KeyRequest::CheckRanges(CheckRanges { ranges, action }))
+}
+
 /// The same request for keys of a keyspace.
 fn within(request: &Request) -> Option<Request> {
     let cursor = || Some(Key::from("place"));
     let (request, resume) = match request.clone() {
         Request::Keys(KeyRequest::Get(get)) => (KeyRequest::Get(get), None),
         Request::Keys(KeyRequest::BatchGet(get)) => (KeyRequest::BatchGet(get), None),
+        Request::Keys(KeyRequest::CheckRanges(check)) => (KeyRequest::CheckRanges(check), None),
         Request::Keys(KeyRequest::Scan(scan)) => (KeyRequest::Scan(scan), cursor()),
         Request::Keys(KeyRequest::WatchShard(follow)) => (KeyRequest::WatchShard(follow), None),
         Request::Keys(KeyRequest::Write(write)) => {

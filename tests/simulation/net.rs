@@ -628,6 +628,7 @@ fn kind(request: &Request) -> &'static str {
         Request::Keys(KeyRequest::BeginHistory(_)) => "begin history",
         Request::Keys(KeyRequest::ReadChanges(_)) => "read changes",
         Request::Keys(KeyRequest::KeyHistory(_)) => "key history",
+        Request::Keys(KeyRequest::CheckRanges(_)) => "check ranges",
         Request::Keys(KeyRequest::WatchShard(_)) => "follow",
         Request::Admin(_) => "administration",
         Request::Keyspace(_) => "within",

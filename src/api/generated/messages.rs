@@ -715,6 +715,58 @@ pub struct KeyHistoryResponse {
     #[prost(fixed64, tag = "3")]
     pub resume_below: u64,
 }
+/// What one page of a scan with SCAN_MOMENT_PER_SHARD has covered.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadRange {
+    /// The keys. Required.
+    #[prost(message, optional, tag = "1")]
+    pub range: ::core::option::Option<KeyRange>,
+    /// The as_of of that page.
+    #[prost(fixed64, tag = "2")]
+    pub as_of: u64,
+}
+/// Checks ranges, or delays their writes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CheckRangesRequest {
+    /// 1 to 1,000 ranges, in any shards.
+    #[prost(message, repeated, tag = "1")]
+    pub ranges: ::prost::alloc::vec::Vec<ReadRange>,
+    /// The expected cluster id, 16 bytes. A node of another cluster rejects the request. Default: not checked.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// The keyspace of the ranges: 1 to 64 characters of a-z, 0-9, dot, underscore and dash. NOT_FOUND if it does
+    /// not exist. Default: none; the keys are stored keys.
+    #[prost(string, tag = "3")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// What to do instead of the check. Needs the right to write the ranges, too. Default: the check.
+    #[prost(oneof = "check_ranges_request::Delay", tags = "4, 5")]
+    pub delay: ::core::option::Option<check_ranges_request::Delay>,
+}
+/// Nested message and enum types in `CheckRangesRequest`.
+pub mod check_ranges_request {
+    /// What to do instead of the check. Needs the right to write the ranges, too. Default: the check.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Delay {
+        /// For a reader whose checks keep failing. The node lets the writes in the ranges end, and then delays all further ones for
+        /// 250 ms. No result depends on it. The value is a random number other than 0 that names the delay.
+        #[prost(uint64, tag = "4")]
+        BeginDelay(u64),
+        /// Ends the delay with this name and the same ranges.
+        #[prost(uint64, tag = "5")]
+        EndDelay(u64),
+    }
+}
+/// The response to CheckRangesRequest.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckRangesResponse {
+    /// Whether a range may have changed after its as_of. Deletions count, and so do writes to several shards that are not decided
+    /// yet. False: no write that was acknowledged before the call has changed one.
+    #[prost(bool, tag = "1")]
+    pub changed: bool,
+    /// The position of that range in the request, counted from 0.
+    #[prost(uint32, tag = "2")]
+    pub index: u32,
+}
 /// One request in a stream. Up to 1,024 can be in progress, besides those of the kind follow, which count as watches.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NumberedRequest {
@@ -1252,6 +1304,32 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Kv", "KeyHistory"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns whether ranges have changed since they were scanned, or delays their writes. If all reads of a transaction have
+        /// ended before the call and none has changed, their results were current together. Needs the right to read the ranges. Not
+        /// for hash keyspaces. INVALID_ARGUMENT with the field check_ranges until all nodes have a version that supports it.
+        pub async fn check_ranges(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CheckRangesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckRangesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Kv/CheckRanges",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Kv", "CheckRanges"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Carries many requests in one message, which takes far less processor time than a call for each. Each request has the
         /// rights, limits, errors and guarantees of its call, and gets one answer. There is no order and no atomicity between
         /// requests. The status of the stream is never the result of a request: a write without an answer has an unknown outcome.
@@ -1379,6 +1457,16 @@ pub mod kv_server {
             request: tonic::Request<super::KeyHistoryRequest>,
         ) -> std::result::Result<
             tonic::Response<super::KeyHistoryResponse>,
+            tonic::Status,
+        >;
+        /// Returns whether ranges have changed since they were scanned, or delays their writes. If all reads of a transaction have
+        /// ended before the call and none has changed, their results were current together. Needs the right to read the ranges. Not
+        /// for hash keyspaces. INVALID_ARGUMENT with the field check_ranges until all nodes have a version that supports it.
+        async fn check_ranges(
+            &self,
+            request: tonic::Request<super::CheckRangesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckRangesResponse>,
             tonic::Status,
         >;
         /// Server streaming response type for the Requests method.
@@ -1893,6 +1981,49 @@ pub mod kv_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = KeyHistorySvc(inner);
+                        let codec = crate::wire::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Kv/CheckRanges" => {
+                    #[allow(non_camel_case_types)]
+                    struct CheckRangesSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::CheckRangesRequest>
+                    for CheckRangesSvc<T> {
+                        type Response = super::CheckRangesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CheckRangesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::check_ranges(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CheckRangesSvc(inner);
                         let codec = crate::wire::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

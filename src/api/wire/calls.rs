@@ -24,8 +24,8 @@ use crate::wire::proto::v1::kv_client::KvClient;
 use crate::wire::proto::v1::placement_client::PlacementClient;
 use crate::wire::proto::v1::transport_client::TransportClient;
 use crate::wire::request::{
-    AdminRequest, AdminResponse, BeginHistory, InternalRequest, InternalResponse, KeyRequest, KeyResponse,
-    Page, RaftRequest, RaftResponse, Request, Response, Route, RoutingRequest, RoutingResponse,
+    AdminRequest, AdminResponse, BeginHistory, CheckRanges, InternalRequest, InternalResponse, KeyRequest,
+    KeyResponse, Page, RaftRequest, RaftResponse, Request, Response, Route, RoutingRequest, RoutingResponse,
 };
 use crate::wire::status::needs_release;
 
@@ -100,6 +100,15 @@ impl Outgoing {
             KeyRequest::Scan(scan) => {
                 let request = v1::ScanRequest { keyspace, resume_key, ..kv::encode_scan(scan, self.cluster) };
                 self.scan(request).await.map(KeyResponse::Scan)
+            }
+            KeyRequest::CheckRanges(check) => {
+                let request =
+                    v1::CheckRangesRequest { keyspace, ..kv::encode_check_ranges(check, self.cluster) };
+                let asked = request.ranges.len();
+                let response = self.kv().check_ranges(self.wrap(request)).await;
+                let response =
+                    response.map_err(|status| needs_release(status, CheckRanges::CALL, "0.12.0"))?;
+                Ok(KeyResponse::CheckRanges(kv::decode_changed_range(response.into_inner(), asked)?))
             }
             KeyRequest::Write(write) => {
                 let (outcome, answered) = match kv::encode_write(write, self.cluster) {

@@ -50,6 +50,7 @@ const KV: &[Reader] = &[
     |bytes| read(bytes, kv::decode_watch_shard),
     |bytes| read(bytes, kv::decode_watch_shard_response),
     |bytes| read(bytes, kv::decode_key_history),
+    |bytes| read(bytes, kv::decode_check_ranges),
     |bytes| read(bytes, kv::decode_watch),
 ];
 

@@ -76,6 +76,13 @@ impl Scan {
     }
 }
 
+/// Keys that were read at one timestamp of their shard.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReadRange {
+    pub range: KeyRange,
+    pub as_of: Timestamp,
+}
+
 /// Requests the versions of some keys that were made in a span of time, deletions too. Any replica answers that has
 /// reached the end of the span.
 #[derive(Debug, Clone, PartialEq, Eq)]

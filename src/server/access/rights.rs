@@ -9,8 +9,8 @@
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{
-    AdminRequest, AdminResponse, KeyRequest, NodeStatus, Request, Response, RoutingRequest, RoutingResponse,
-    ShardRoute,
+    AdminRequest, AdminResponse, KeyRequest, NodeStatus, RangeAction, Request, Response, RoutingRequest,
+    RoutingResponse, ShardRoute,
 };
 use quorate_base::injected::is_injected;
 use quorate_base::types::KeyRange;
@@ -177,6 +177,16 @@ pub fn check_keys(subject: &Subject, request: &KeyRequest) -> Result<()> {
         KeyRequest::KeyHistory(wanted) => read(&wanted.key),
         KeyRequest::BatchGet(get) => get.keys.iter().try_for_each(|key| read(key)),
         KeyRequest::Scan(scan) => check_range(subject, KeyAccess::Read, &scan.range),
+        KeyRequest::CheckRanges(check) => check.ranges.iter().try_for_each(|read| {
+            check_range(subject, KeyAccess::Read, &read.range)?;
+            match check.action {
+                RangeAction::Check => Ok(()),
+                // A caller who may only read must not slow down writers.
+                RangeAction::BeginDelay(_) | RangeAction::EndDelay(_) => {
+                    check_range(subject, KeyAccess::Write, &read.range)
+                }
+            }
+        }),
         KeyRequest::ReadChanges(wanted) => check_range(subject, KeyAccess::Read, &wanted.range),
         KeyRequest::WatchShard(follow) => check_range(subject, KeyAccess::Read, &follow.keys()),
         KeyRequest::RaiseTimestamp(_) | KeyRequest::HoldHistory(_) | KeyRequest::BeginHistory(_) => {

@@ -246,6 +246,7 @@ pub(crate) fn origin_of_tenant(prefix: &[u8]) -> Origin {
 fn operations(request: &KeyRequest) -> usize {
     match request {
         KeyRequest::BatchGet(get) => get.keys.len(),
+        KeyRequest::CheckRanges(check) => check.ranges.len(),
         KeyRequest::Write(write) => write.operations().len().max(1),
         KeyRequest::Get(_)
         | KeyRequest::Scan(_)

@@ -25,7 +25,7 @@ fn kind_of_keys(request: &KeyRequest) -> RequestKind {
     match request {
         KeyRequest::Get(_) => RequestKind::Get,
         KeyRequest::BatchGet(_) => RequestKind::BatchGet,
-        KeyRequest::Scan(_) | KeyRequest::KeyHistory(_) => RequestKind::Scan,
+        KeyRequest::Scan(_) | KeyRequest::CheckRanges(_) | KeyRequest::KeyHistory(_) => RequestKind::Scan,
         KeyRequest::Write(Write { kind: WriteKind::Range { .. }, .. }) => RequestKind::DeleteRange,
         KeyRequest::Write(write) if write.is_large() => RequestKind::LargeWrite,
         KeyRequest::Write(_) => RequestKind::Write,

@@ -21,8 +21,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::convert::kv::check_batch_answer;
 use quorate_api::wire::request::{
-    BatchGet, ConsistentSnapshot, Get, HoldAction, HoldKeys, InternalRequest, KeyRequest, KeyResponse,
-    ReadChanges, Scan, ScanMoment, TypedRequest,
+    BatchGet, CheckRanges, ConsistentSnapshot, Get, HoldAction, HoldKeys, InternalRequest, KeyRequest,
+    KeyResponse, RangeAction, ReadChanges, Scan, ScanMoment, TypedRequest,
 };
 use quorate_base::env::rng::Randomness;
 use quorate_base::env::sync::Locked;
@@ -87,6 +87,7 @@ pub(crate) fn serve_authorized<'a>(
         KeyRequest::Get(_)
         | KeyRequest::Scan(_)
         | KeyRequest::ReadChanges(_)
+        | KeyRequest::CheckRanges(_)
         | KeyRequest::KeyHistory(_)
         | KeyRequest::RaiseTimestamp(_)
         | KeyRequest::HoldHistory(_)
@@ -273,7 +274,7 @@ fn check_majority(host: &Host, request: &KeyRequest) -> Result<()> {
 
 /// Makes one attempt of a request for one shard. Looks up the shard and its replica each time, since they may
 /// have changed.
-async fn attempt(host: &Host, request: &KeyRequest, context: Context<'_>) -> Result<KeyResponse> {
+pub(super) async fn attempt(host: &Host, request: &KeyRequest, context: Context<'_>) -> Result<KeyResponse> {
     let anchor = request.anchor().ok_or_else(|| Error::Internal("the request has no key".to_string()))?;
     let forwarded = || TypedRequest::from(request.clone());
     let here = |replica: Replica| async move {
@@ -333,6 +334,9 @@ async fn answer_here(
         }
         KeyRequest::BatchGet(get) => read_part(Part::of(request), read_batch(replica, get)).boxed().await,
         KeyRequest::Scan(scan) => read_part(Part::of(request), read_page(replica, scan)).boxed().await,
+        KeyRequest::CheckRanges(check) => {
+            check_ranges_here(host, replica, check).boxed().await.map(KeyResponse::CheckRanges)
+        }
         KeyRequest::Write(write) => {
             // Only the leader's disk space counts.
             if replica.leads() {
@@ -408,6 +412,23 @@ async fn read_page(replica: &Replica, scan: &Scan) -> Result<KeyResponse> {
     let part = scan_part::part_in_shard(scan, &shard);
     let page = replica.scan(part.clone()).await?;
     Ok(KeyResponse::Scan(scan_part::combined_page(scan, &part, page)))
+}
+
+async fn check_ranges_here(host: &Host, replica: &Replica, check: &CheckRanges) -> Result<Option<usize>> {
+    match check.action {
+        RangeAction::Check => return replica.find_changed(check.ranges.clone()).await,
+        RangeAction::BeginDelay(id) => {
+            replica.group().leading()?;
+            let request = RequestId::new(host.clock.wall_ms(), Randomness.bytes());
+            let ranges = check.ranges.iter().map(|read| read.range.clone()).collect();
+            replica.delay_ranges(request, ranges, id).await;
+        }
+        RangeAction::EndDelay(id) => {
+            replica.group().leading()?;
+            replica.end_range_delay(id);
+        }
+    }
+    Ok(None)
 }
 
 async fn read_changes(replica: &Replica, wanted: &ReadChanges) -> Result<KeyResponse> {

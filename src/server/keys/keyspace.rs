@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_api::error::{Error, Result};
-use quorate_api::wire::request::{BatchGet, Get, Page, Scan, Unordered};
+use quorate_api::wire::request::{BatchGet, CheckRanges, Get, Page, Scan, Unordered};
 use quorate_base::types::bucket_scan::BucketScan;
 use quorate_base::types::key::{KEY_BYTES_MAX, REQUEST_BYTES_MAX};
 use quorate_base::types::keyspace::{Keyspace, Layout};
@@ -38,6 +38,15 @@ impl KeyMapper<'_> {
         Ok(BatchGet { keys, ..get })
     }
 
+    pub(crate) fn check_ranges(&self, mut check: CheckRanges) -> Result<CheckRanges> {
+        self.check_ordered("ranges")?;
+        for read in &mut check.ranges {
+            self.check_range(&read.range)?;
+            read.range = self.0.stored_range(&read.range);
+        }
+        Ok(check)
+    }
+
     pub(crate) fn write(
         &self,
         conditions: Vec<KeyCondition>,
@@ -57,13 +66,7 @@ impl KeyMapper<'_> {
         requirements: Vec<Requirement>,
         operations: Vec<Mutation>,
     ) -> Result<WriteKind> {
-        if self.0.layout != Layout::Ordered {
-            let reason = format!(
-                "the keys of a range are in all buckets of the hash keyspace {}; check single keys, or use an ordered keyspace",
-                self.0.name
-            );
-            return Err(Error::invalid("conditions.no_other_keys", reason));
-        }
+        self.check_ordered("conditions.no_other_keys")?;
         let requirements = requirements.into_iter().map(|requirement| match requirement {
             Requirement::Key(condition) => self.condition(condition).map(Requirement::Key),
             Requirement::NoOtherKeys(range) => {
@@ -78,6 +81,17 @@ impl KeyMapper<'_> {
             requirements.iter().map(Requirement::bytes).chain(operations.iter().map(Mutation::bytes)).sum(),
         )?;
         Ok(WriteKind::WithRanges { requirements, operations })
+    }
+
+    fn check_ordered(&self, field: &str) -> Result<()> {
+        if self.0.layout == Layout::Ordered {
+            return Ok(());
+        }
+        let reason = format!(
+            "the keys of a range are in all buckets of the hash keyspace {}; check single keys, or use an ordered keyspace",
+            self.0.name
+        );
+        Err(Error::invalid(field, reason))
     }
 
     fn condition(&self, condition: KeyCondition) -> Result<KeyCondition> {

@@ -25,7 +25,7 @@ use crate::keys::keyspace::{BucketPage, KeyMapper, resume_of};
 use crate::keys::scan_cut::Cut;
 use crate::keys::scan_driver::{Plan, read_shard};
 use crate::keys::standby::is_copied_keyspace;
-use crate::keys::{key_history, scan_driver};
+use crate::keys::{key_history, range_checks, scan_driver};
 use crate::request::context::Context;
 
 /// Buckets that one scan reads concurrently.
@@ -51,6 +51,10 @@ pub(crate) async fn serve(host: &Host, within: KeyspaceRequest, context: Context
                 Layout::Hash(_) => scan_hash(host, mapper, scan, within.resume, context).await,
             };
             page.map(KeyResponse::Scan)
+        }
+        KeyRequest::CheckRanges(check) => {
+            let changed = range_checks::serve(host, mapper.check_ranges(check)?, context).boxed().await;
+            changed.map(KeyResponse::CheckRanges)
         }
         KeyRequest::Write(write) => {
             let written = write_keys(host, mapper, write, within.resume, context).await;
@@ -80,6 +84,7 @@ fn check_whole_ranges(keyspace: &Keyspace, request: &KeyRequest, subject: &Subje
     let (access, is_range) = match request {
         KeyRequest::Get(_)
         | KeyRequest::BatchGet(_)
+        | KeyRequest::CheckRanges(_)
         | KeyRequest::KeyHistory(_)
         | KeyRequest::RaiseTimestamp(_)
         | KeyRequest::HoldHistory(_)

@@ -9,6 +9,7 @@ pub(crate) mod expiry;
 pub(crate) mod sizes;
 pub(crate) mod key_requests;
 pub(crate) mod key_history;
+pub(crate) mod range_checks;
 pub(crate) mod scan_driver;
 pub(crate) mod standby;
 pub(crate) mod keyspace_driver;

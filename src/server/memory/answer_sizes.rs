@@ -24,6 +24,7 @@ pub(crate) fn bound(request: &KeyRequest) -> Option<usize> {
         KeyRequest::ReadChanges(_) | KeyRequest::KeyHistory(_) => Some(2 * PAIR_BYTES_MAX),
         KeyRequest::WatchShard(watch) => Some(watch.bytes_max as usize + PAIR_BYTES_MAX),
         KeyRequest::Write(_)
+        | KeyRequest::CheckRanges(_)
         | KeyRequest::RaiseTimestamp(_)
         | KeyRequest::HoldHistory(_)
         | KeyRequest::BeginHistory(_) => None,
@@ -43,6 +44,7 @@ pub(crate) fn bytes(answer: &KeyResponse) -> usize {
         KeyResponse::KeyHistory(page) => of_versions(&page.versions),
         KeyResponse::WatchShard(page) => of_versions(&page.versions),
         KeyResponse::Write(..)
+        | KeyResponse::CheckRanges(_)
         | KeyResponse::RaiseTimestamp(_)
         | KeyResponse::HoldHistory(_)
         | KeyResponse::BeginHistory(_) => 0,

@@ -15,6 +15,7 @@
 //! | [`footprint`] | tells which keys an entry touches, before it is applied |
 //! | `slow_disk` | tells which reads would wait for a slow disk |
 //! | [`recent`], [`watch`], [`interests`] | find the next versions of some keys, and who waits for them |
+//! | `range_check` | finds out whether a range has changed since it was read |
 //! | `changes`, [`catch_up`], `timeline`, [`change_limits`] | read the versions of a span of time, and sort them for late watches |
 //! | [`expiry`] | finds the keys with a time to live, and when they end |
 //! | [`repetition`] | tells a repeated write from another one with the same request id |
@@ -55,6 +56,7 @@ pub mod footprint;
 pub mod read;
 mod slow_disk;
 mod changes;
+mod range_check;
 mod short_reads;
 pub mod watch;
 mod timeline;

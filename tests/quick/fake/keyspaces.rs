@@ -90,6 +90,7 @@ impl State {
             }
             KeyRequest::BatchGet(_)
             | KeyRequest::ReadChanges(_)
+            | KeyRequest::CheckRanges(_)
             | KeyRequest::KeyHistory(_)
             | KeyRequest::WatchShard(_)
             | KeyRequest::HoldHistory(_)

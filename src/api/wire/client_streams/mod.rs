@@ -108,6 +108,7 @@ impl ClientStreams {
             }
             KeyRequest::Scan(_)
             | KeyRequest::ReadChanges(_)
+            | KeyRequest::CheckRanges(_)
             | KeyRequest::KeyHistory(_)
             | KeyRequest::RaiseTimestamp(_)
             | KeyRequest::HoldHistory(_)
@@ -200,6 +201,7 @@ fn encode_request(request: &KeyRequest, keyspace: String, call: &Call) -> Option
         }
         KeyRequest::Scan(_)
         | KeyRequest::ReadChanges(_)
+        | KeyRequest::CheckRanges(_)
         | KeyRequest::KeyHistory(_)
         | KeyRequest::RaiseTimestamp(_)
         | KeyRequest::HoldHistory(_)

@@ -8,7 +8,8 @@ use std::time::Duration;
 use quorate_base::types::key::Anchor;
 use quorate_base::types::keyspace::KeyspaceName;
 use quorate_base::types::read::{
-    ChangesPage, ConsistentSnapshot, HistoryPage, KeyHistory, ReadChanges, Scan, WatchShard, WatchedShard,
+    ChangesPage, ConsistentSnapshot, HistoryPage, KeyHistory, ReadChanges, ReadRange, Scan, WatchShard,
+    WatchedShard,
 };
 use quorate_base::types::request::{
     Answered, KeyValue, KeyVersion, ReadKind, StoredValue, Write, WriteAnswer,
@@ -43,6 +44,33 @@ impl BatchGet {
     /// A read that delays no write.
     pub fn new(keys: Vec<Key>, read: ReadKind) -> BatchGet {
         BatchGet { keys, read, delays_writes: false, delay_id: None }
+    }
+}
+
+/// Asks whether ranges have changed since they were read, or delays their writes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CheckRanges {
+    pub ranges: Vec<ReadRange>,
+    pub action: RangeAction,
+}
+
+/// What [`CheckRanges`] does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RangeAction {
+    Check,
+    /// Delays all writes in the ranges for a short time, so that a check can pass. The number names the delay.
+    BeginDelay(NonZeroU64),
+    EndDelay(NonZeroU64),
+}
+
+impl CheckRanges {
+    /// The field of the `Invalid` error for a cluster that lacks this request.
+    pub const CALL: &str = "check_ranges";
+
+    /// Begins or ends a delay, which needs no timestamps.
+    pub fn of_delay(ranges: &[KeyRange], action: RangeAction) -> CheckRanges {
+        let ranges = ranges.iter().map(|range| ReadRange { range: range.clone(), as_of: Timestamp::ZERO });
+        CheckRanges { ranges: ranges.collect(), action }
     }
 }
 
@@ -153,6 +181,8 @@ requests! {
     batch_get: BatchGet(get: BatchGet) -> found: Vec<Option<StoredValue>>, answered: Vec<Answered>;
     /// Reads one page of a range.
     scan: Scan(scan: Scan) -> page: Page;
+    /// Returns the index of a range that may have changed.
+    check_ranges: CheckRanges(check: CheckRanges) -> changed: Option<usize>;
     /// Writes or deletes keys.
     write: Write(write: Write) -> outcome: WriteAnswer, answered: Answered;
     /// Returns one page of the versions that were made in a span of time. Has stored keys.
@@ -219,6 +249,10 @@ impl KeyRequest {
             KeyRequest::BatchGet(get) => Some(get.read),
             KeyRequest::Scan(scan) => Some(scan.read),
             KeyRequest::KeyHistory(_) => Some(ReadKind::Linearizable),
+            KeyRequest::CheckRanges(check) => match check.action {
+                RangeAction::Check => Some(ReadKind::Linearizable),
+                RangeAction::BeginDelay(_) | RangeAction::EndDelay(_) => None,
+            },
             KeyRequest::ReadChanges(_) | KeyRequest::WatchShard(_) => Some(ReadKind::Follower),
             KeyRequest::Write(_)
             | KeyRequest::RaiseTimestamp(_)
@@ -246,6 +280,7 @@ impl KeyRequest {
             KeyRequest::Get(get) => Some(Anchor::At(&get.key)),
             KeyRequest::BatchGet(get) => get.keys.first().map(|key| Anchor::At(key)),
             KeyRequest::Scan(scan) => Some(scan.anchor()),
+            KeyRequest::CheckRanges(check) => check.ranges.first().map(|read| Anchor::At(&read.range.start)),
             KeyRequest::Write(write) => Some(Anchor::At(write.first_key())),
             KeyRequest::KeyHistory(wanted) => Some(Anchor::At(&wanted.key)),
             KeyRequest::ReadChanges(wanted) => Some(Anchor::At(&wanted.range.start)),
@@ -265,6 +300,7 @@ impl KeyResponse {
             KeyResponse::BatchGet(_, answered) => answered,
             KeyResponse::Scan(page) => slice::from_ref(&page.answered),
             KeyResponse::ReadChanges(_)
+            | KeyResponse::CheckRanges(_)
             | KeyResponse::KeyHistory(_)
             | KeyResponse::WatchShard(_)
             | KeyResponse::RaiseTimestamp(_)

@@ -36,8 +36,8 @@ use quorate_base::types::RequestId;
 use quorate_base::types::key::Anchor;
 /// Parts of requests that the storage uses too.
 pub use quorate_base::types::read::{
-    ChangesPage, ConsistentSnapshot, HashedRange, ReadChanges, Scan, ScanMoment, WatchShard, WatchStart,
-    WatchedShard,
+    ChangesPage, ConsistentSnapshot, HashedRange, ReadChanges, ReadRange, Scan, ScanMoment, WatchShard,
+    WatchStart, WatchedShard,
 };
 
 /// A request. The receiver checks keys, values and limits.

@@ -11,7 +11,7 @@
 //! | `beginning.rs` | refuses positions from before a shard's history began |
 //! | `catch_up.rs` | reads and sorts the versions that a late watch has missed |
 //! | `reservations.rs`, `key_waits.rs` | orders requests that want the same keys; lets writes wait for their keys |
-//! | `write_delays.rs` | delays the writes of a hot key, so that a transaction which reads it can commit |
+//! | `write_delays.rs` | delays the writes of a hot key or a busy range, so that its reader can finish |
 //! | `writes.rs` | passes writes and steps to the proposer |
 //! | `passing_reads.rs`, `unapplied.rs` | answers reads before entries are applied that do not touch their keys |
 //! | `fresh_reads.rs`, `freshness.rs` | answers reads that may be outdated by a given time |

@@ -11,8 +11,8 @@ use tracing::debug;
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::allowance::Allowance;
 use quorate_api::wire::request::{
-    BatchGet, ChangesPage, Channel, Confirmation, ConsistentSnapshot, Get, Page, ReadChanges, ReadableShard,
-    Scan,
+    BatchGet, ChangesPage, Channel, Confirmation, ConsistentSnapshot, Get, Page, ReadChanges, ReadRange,
+    ReadableShard, Scan,
 };
 use quorate_api::wire::trace::{Kind, Span};
 use quorate_base::env::disk_reads::DiskReads;
@@ -295,6 +295,13 @@ impl Replica {
         self.ready_for(ReadKind::Linearizable, &keys).await?;
         let reader = self.reader().clone();
         offload(move || reader.has_changed(&keys, since)).await.map_err(|error| self.read_error(error))
+    }
+
+    /// The index of a range that may have changed after the timestamp at which it was read.
+    pub async fn find_changed(&self, ranges: Vec<ReadRange>) -> Result<Option<usize>> {
+        self.ready(ReadKind::Linearizable).await?;
+        let reader = self.reader().clone();
+        offload(move || reader.find_changed(&ranges)).await.map_err(|error| self.read_error(error))
     }
 
     /// A page of a range. The first page begins a new consistent snapshot.

@@ -137,6 +137,10 @@ impl Claim {
         changed.chain(read.filter(|intent| intent.is_change))
     }
 
+    pub(super) fn changed_keys(&self) -> impl Iterator<Item = &Key> {
+        self.keys_with(KeyUse::is_change)
+    }
+
     /// The keys that it changes, whatever version and value they have.
     pub(super) fn blindly_changed_keys(&self) -> impl Iterator<Item = &Key> {
         self.keys_with(KeyUse::is_blind_change)
@@ -229,6 +233,14 @@ impl Reservations {
         let table = self.table.locked();
         let mut uses = keys.iter().filter_map(|key| table.keys.get(key)).flat_map(BTreeMap::values);
         uses.any(|(usage, _)| usage.is_blind_change())
+    }
+
+    /// Whether a write has reserved a key in the range to change it in its commit.
+    pub(super) fn has_commit_in(&self, range: &KeyRange) -> bool {
+        let table = self.table.locked();
+        let keys = table.keys.range(range.start.clone()..).take_while(|(key, _)| range.contains(key));
+        keys.flat_map(|(_, requests)| requests.values())
+            .any(|(usage, _)| usage.is_change() && usage.is_in_commit)
     }
 
     /// Changes when keys are no longer reserved.

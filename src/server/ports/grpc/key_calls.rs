@@ -85,6 +85,19 @@ impl KeyCalls {
         Ok(kv::encode_history_page(self.endpoint.ask(caller, request, cluster).await?))
     }
 
+    pub(super) async fn check_ranges(
+        &self,
+        caller: CallContext,
+        request: v1::CheckRangesRequest,
+    ) -> Result<v1::CheckRangesResponse, Status> {
+        let _in_flight = self.endpoint.begin()?;
+        let keyspace_position = keyspace_position(&request.keyspace)?;
+        let (check, cluster) = kv::decode_check_ranges(request)?;
+
+        let request = KeyRequest::check_ranges(check).within(keyspace_position);
+        Ok(kv::encode_changed_range(self.endpoint.ask(caller, request, cluster).await?))
+    }
+
     pub(super) async fn put(
         &self,
         caller: CallContext,

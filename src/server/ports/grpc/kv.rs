@@ -159,6 +159,13 @@ impl Kv for KvService {
         self.calls.key_history(self.admit(&request)?, request.into_inner()).await.map(Response::new)
     }
 
+    async fn check_ranges(
+        &self,
+        request: Request<v1::CheckRangesRequest>,
+    ) -> Result<Response<v1::CheckRangesResponse>, Status> {
+        self.calls.check_ranges(self.admit(&request)?, request.into_inner()).await.map(Response::new)
+    }
+
     type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Status>>;
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {

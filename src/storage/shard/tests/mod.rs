@@ -9,6 +9,7 @@ mod limits;
 mod merge;
 mod model;
 mod random_runs;
+mod range_check;
 mod ranges;
 mod readers;
 mod rolling_hash;

@@ -33,6 +33,9 @@ from quorate.v1.kv_pb2 import FollowRequest as FollowRequest
 from quorate.v1.kv_pb2 import FollowResponse as FollowResponse
 from quorate.v1.kv_pb2 import KeyHistoryRequest as KeyHistoryRequest
 from quorate.v1.kv_pb2 import KeyHistoryResponse as KeyHistoryResponse
+from quorate.v1.kv_pb2 import ReadRange as ReadRange
+from quorate.v1.kv_pb2 import CheckRangesRequest as CheckRangesRequest
+from quorate.v1.kv_pb2 import CheckRangesResponse as CheckRangesResponse
 from quorate.v1.kv_pb2 import RequestBatch as RequestBatch
 from quorate.v1.kv_pb2 import NumberedRequest as NumberedRequest
 from quorate.v1.kv_pb2 import AnswerBatch as AnswerBatch

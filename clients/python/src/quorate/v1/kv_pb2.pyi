@@ -490,6 +490,36 @@ class KeyHistoryResponse(_message.Message):
     resume_below: int
     def __init__(self, versions: _Optional[_Iterable[_Union[KeyVersion, _Mapping]]] = ..., since: _Optional[int] = ..., resume_below: _Optional[int] = ...) -> None: ...
 
+class ReadRange(_message.Message):
+    __slots__ = ("range", "as_of")
+    RANGE_FIELD_NUMBER: _ClassVar[int]
+    AS_OF_FIELD_NUMBER: _ClassVar[int]
+    range: KeyRange
+    as_of: int
+    def __init__(self, range: _Optional[_Union[KeyRange, _Mapping]] = ..., as_of: _Optional[int] = ...) -> None: ...
+
+class CheckRangesRequest(_message.Message):
+    __slots__ = ("ranges", "cluster_id", "keyspace", "begin_delay", "end_delay")
+    RANGES_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    KEYSPACE_FIELD_NUMBER: _ClassVar[int]
+    BEGIN_DELAY_FIELD_NUMBER: _ClassVar[int]
+    END_DELAY_FIELD_NUMBER: _ClassVar[int]
+    ranges: _containers.RepeatedCompositeFieldContainer[ReadRange]
+    cluster_id: bytes
+    keyspace: str
+    begin_delay: int
+    end_delay: int
+    def __init__(self, ranges: _Optional[_Iterable[_Union[ReadRange, _Mapping]]] = ..., cluster_id: _Optional[bytes] = ..., keyspace: _Optional[str] = ..., begin_delay: _Optional[int] = ..., end_delay: _Optional[int] = ...) -> None: ...
+
+class CheckRangesResponse(_message.Message):
+    __slots__ = ("changed", "index")
+    CHANGED_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    changed: bool
+    index: int
+    def __init__(self, changed: bool = ..., index: _Optional[int] = ...) -> None: ...
+
 class RequestBatch(_message.Message):
     __slots__ = ("requests",)
     REQUESTS_FIELD_NUMBER: _ClassVar[int]

@@ -65,6 +65,11 @@ class KvStub(object):
                 request_serializer=quorate_dot_v1_dot_kv__pb2.KeyHistoryRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_kv__pb2.KeyHistoryResponse.FromString,
                 )
+        self.CheckRanges = channel.unary_unary(
+                '/quorate.v1.Kv/CheckRanges',
+                request_serializer=quorate_dot_v1_dot_kv__pb2.CheckRangesRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_kv__pb2.CheckRangesResponse.FromString,
+                )
         self.Requests = channel.stream_stream(
                 '/quorate.v1.Kv/Requests',
                 request_serializer=quorate_dot_v1_dot_kv__pb2.RequestBatch.SerializeToString,
@@ -160,6 +165,15 @@ class KvServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CheckRanges(self, request, context):
+        """Returns whether ranges have changed since they were scanned, or delays their writes. If all reads of a transaction have
+        ended before the call and none has changed, their results were current together. Needs the right to read the ranges. Not
+        for hash keyspaces. INVALID_ARGUMENT with the field check_ranges until all nodes have a version that supports it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Requests(self, request_iterator, context):
         """Carries many requests in one message, which takes far less processor time than a call for each. Each request has the
         rights, limits, errors and guarantees of its call, and gets one answer. There is no order and no atomicity between
@@ -223,6 +237,11 @@ def add_KvServicer_to_server(servicer, server):
                     servicer.KeyHistory,
                     request_deserializer=quorate_dot_v1_dot_kv__pb2.KeyHistoryRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_kv__pb2.KeyHistoryResponse.SerializeToString,
+            ),
+            'CheckRanges': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckRanges,
+                    request_deserializer=quorate_dot_v1_dot_kv__pb2.CheckRangesRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_kv__pb2.CheckRangesResponse.SerializeToString,
             ),
             'Requests': grpc.stream_stream_rpc_method_handler(
                     servicer.Requests,
@@ -407,6 +426,23 @@ class Kv(object):
         return grpc.experimental.unary_unary(request, target, '/quorate.v1.Kv/KeyHistory',
             quorate_dot_v1_dot_kv__pb2.KeyHistoryRequest.SerializeToString,
             quorate_dot_v1_dot_kv__pb2.KeyHistoryResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def CheckRanges(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/quorate.v1.Kv/CheckRanges',
+            quorate_dot_v1_dot_kv__pb2.CheckRangesRequest.SerializeToString,
+            quorate_dot_v1_dot_kv__pb2.CheckRangesResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -5,8 +5,10 @@ mod requests;
 mod responses;
 mod watch;
 mod key_history;
+mod range_checks;
 
 pub use key_history::*;
+pub use range_checks::*;
 pub use requests::*;
 pub use responses::*;
 pub use watch::*;
