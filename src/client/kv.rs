@@ -18,8 +18,8 @@ use tokio::time::Instant;
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::convert::kv::stored_bounds;
 use quorate_api::wire::request::{
-    BatchGet, Get, KeyRequest, KeyResponse, KeyspacePosition, RoutingRequest, Scan, ScanMoment, TypedRequest,
-    WatchShard,
+    BatchGet, CheckRanges, Get, KeyRequest, KeyResponse, KeyspacePosition, RoutingRequest, Scan, ScanMoment,
+    TypedRequest, WatchShard,
 };
 use quorate_base::types::keyspace::KeyspaceName;
 use quorate_base::types::number::Bounds;
@@ -364,6 +364,16 @@ impl Kv {
         let get = BatchGet { keys, read: ReadKind::Follower, delays_writes, delay_id: Some(id) };
         let request = KeyRequest::batch_get(get).within(self.keyspace_position(None));
         self.sender.send(request, deadline).await.map(drop)
+    }
+
+    /// The index of a range that may have changed; or begins or ends a delay of their writes.
+    pub(super) async fn check_ranges(
+        &self,
+        check: CheckRanges,
+        deadline: Option<Duration>,
+    ) -> Result<Option<usize>> {
+        let request = KeyRequest::check_ranges(check).within(self.keyspace_position(None));
+        self.sender.send(request, deadline).await
     }
 
     /// The versions of a key, the newest first: those of the last ten minutes, and the value before them. Includes every write

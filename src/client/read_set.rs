@@ -8,6 +8,7 @@ use std::fmt;
 
 use quorate_api::error::{Error, Result};
 use quorate_base::types::key::merged;
+use quorate_base::types::read::ReadRange;
 use quorate_base::types::request::{KeyCondition, KeyValue, RANGES_MAX, Requirement, Versioned};
 use quorate_base::types::{Key, KeyRange, Timestamp, Value};
 
@@ -22,6 +23,14 @@ pub(crate) struct ReadSet {
     keys: BTreeMap<Key, Option<Versioned>>,
     /// What scans have covered, in order. No two of them touch.
     ranges: Vec<KeyRange>,
+    /// The same without the limits of the scans.
+    requested: Vec<KeyRange>,
+    /// The keys whose results come from gets.
+    asked: Vec<Key>,
+    /// What each page has covered, in the order of the reads.
+    parts: Vec<ReadRange>,
+    /// Equal to `snapshots` if the last read was a scan that no other read has overlapped.
+    last_scan_at: Option<usize>,
     /// The number of consistent snapshots that were read.
     pub(crate) snapshots: usize,
     /// The highest of their timestamps.
@@ -61,6 +70,27 @@ impl ReadSet {
         &self.ranges
     }
 
+    pub(crate) fn requested_ranges(&self) -> &[KeyRange] {
+        &self.requested
+    }
+
+    pub(crate) fn asked_keys(&self) -> &[Key] {
+        &self.asked
+    }
+
+    /// What must be unchanged after a second read of the asked keys has found the same versions.
+    ///
+    /// If the last read was a page, all else must have been current at its moment, and it needs no check. But an absent key can
+    /// have existed at that moment without a trace in a second read.
+    pub(crate) fn parts_to_check(&self) -> &[ReadRange] {
+        let is_moment = self.last_scan_at == Some(self.snapshots)
+            && self.asked.iter().all(|key| self.value(key).is_some());
+        match self.parts.split_last() {
+            Some((_, earlier)) if is_moment => earlier,
+            Some(_) | None => &self.parts,
+        }
+    }
+
     /// The first part of a range that no scan has covered; with `reverse`, the last one.
     pub(crate) fn gap(&self, range: &KeyRange, reverse: bool) -> Option<KeyRange> {
         if range.is_empty() {
@@ -88,6 +118,7 @@ impl ReadSet {
     /// Adds the result of a read, unless a concurrent one was first.
     pub(crate) fn add_key(&mut self, key: Key, found: Option<Versioned>) {
         if !self.has(&key) {
+            self.asked.push(key.clone());
             self.keys.insert(key, found);
         }
     }
@@ -112,6 +143,26 @@ impl ReadSet {
         Ok(())
     }
 
+    /// Notes the pages of a scan that has covered some of the requested keys. It began after so many `snapshots_before`.
+    pub(crate) fn add_pages(
+        &mut self,
+        requested: KeyRange,
+        covered: &KeyRange,
+        pages: Vec<ReadRange>,
+        snapshots_before: usize,
+    ) {
+        self.requested = merged(self.requested.iter().cloned().chain([requested]));
+        self.last_scan_at = Some(snapshots_before + pages.len());
+
+        for ReadRange { range, as_of } in pages {
+            self.add_snapshot(as_of);
+            let range = range.intersect(covered);
+            if !range.is_empty() {
+                self.parts.push(ReadRange { range, as_of });
+            }
+        }
+    }
+
     /// The conditions of the write: first the keys, then the ranges.
     /// The versions detect changes and deletions, and the ranges detect additions.
     pub(crate) fn requirements(&self) -> Vec<Requirement> {
@@ -131,8 +182,25 @@ impl ReadSet {
 
     /// A key that differs from what was read. `current` has all keys that a second read has found.
     pub(crate) fn outdated(&self, current: &BTreeMap<Key, Versioned>) -> Option<Conflict> {
-        let has_changed = |key: &&Key| self.version(key) != version_of(current.get(*key));
-        self.keys().chain(current.keys()).find(has_changed).map(|key| self.conflict_on(key))
+        self.first_different(self.keys().chain(current.keys()), current)
+    }
+
+    /// The same for a second read of the asked keys only.
+    pub(crate) fn outdated_asked(&self, current: &BTreeMap<Key, Versioned>) -> Option<Conflict> {
+        self.first_different(self.asked.iter(), current)
+    }
+
+    fn first_different<'k>(
+        &self,
+        mut keys: impl Iterator<Item = &'k Key>,
+        current: &BTreeMap<Key, Versioned>,
+    ) -> Option<Conflict> {
+        keys.find(|key| self.version(key) != version_of(current.get(*key))).map(|key| self.conflict_on(key))
+    }
+
+    pub(crate) fn conflict_in(&self, part: &ReadRange) -> Conflict {
+        let scanned = self.ranges.iter().find(|range| range.covers(&part.range));
+        Conflict::Range(scanned.unwrap_or(&part.range).clone())
     }
 
     pub(crate) fn conflict_on(&self, key: &Key) -> Conflict {
@@ -154,7 +222,7 @@ pub(crate) enum Conflict {
         /// The start of the range that has it, if it was scanned.
         scanned_from: Option<Key>,
     },
-    /// The range has a new key.
+    /// The range has a new key, or any change if the transaction only reads.
     Range(KeyRange),
     /// The history for the comparison is gone.
     Unknown,
@@ -213,6 +281,24 @@ mod tests {
             (read.ranges(), read.conflict_at(2)),
             (&[range("a", "f")][..], Some(Conflict::Range(range("a", "f"))))
         );
+    }
+
+    #[test]
+    fn the_last_page_needs_no_check_unless_it_has_overlapped_another_read_or_a_key_was_absent() {
+        let page = |start, end| ReadRange { range: range(start, end), as_of: Timestamp(5) };
+        let checked = |found: Option<Versioned>, snapshots_before| {
+            let mut read = ReadSet::default();
+            read.add_snapshot(Timestamp(5));
+            read.add_key("z".into(), found);
+            let pages = vec![page("a", "c"), page("c", "g")];
+            read.add_pages(range("a", "g"), &range("a", "e"), pages, snapshots_before);
+            read.parts_to_check().to_vec()
+        };
+
+        let found = || Some(item("z").versioned);
+        assert_eq!(checked(found(), 1), [page("a", "c")]);
+        assert_eq!(checked(found(), 0), [page("a", "c"), page("c", "e")]);
+        assert_eq!(checked(None, 1), [page("a", "c"), page("c", "e")]);
     }
 
     #[test]

@@ -4,9 +4,12 @@
 //!
 //! 1. It runs the function. Changes stay in the client, and `read_set.rs` records the versions and ranges that were read.
 //! 2. It sends all changes as one write through `kv.rs`, with those versions and ranges as its conditions. Without
-//!    changes, it checks them with a second read, unless they all came from one consistent snapshot.
+//!    changes, `checks.rs` asks whether they are unchanged, unless they all came from one consistent snapshot.
 //! 3. If another write has changed one of them, `runs.rs` begins again, after a pause or a wait in one of the `lines.rs`.
+//!    From the third run on, `delay.rs` makes such writes wait.
 
+mod checks;
+mod delay;
 mod runs;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,9 +25,8 @@ use quorate_api::wire::convert::kv::stored_bounds;
 use quorate_base::env::sync::Locked;
 use quorate_base::injected::is_injected;
 use quorate_base::types::number::{Bounds, NoSum, OutOfBounds};
-use quorate_base::types::request::{
-    KeyCondition, KeyValue, Mutation, ReadKind, Requirement, StoredValue, Versioned,
-};
+use quorate_base::types::read::ReadRange;
+use quorate_base::types::request::{KeyCondition, KeyValue, Mutation, Requirement, StoredValue, Versioned};
 use quorate_base::types::{Key, KeyRange, Timestamp, Ttl, Value, number};
 
 use crate::kv::Kv;
@@ -176,7 +178,8 @@ impl Transaction {
 
     /// Reads up to `wanted` keys of a range that was not read yet. Always with values, which a later get may need.
     async fn read_range(&self, scan: ScanOptions, wanted: usize) -> Result<()> {
-        let mut covered = scan.range.clone();
+        let requested = scan.range.clone();
+        let snapshots_before = self.run.locked().read.snapshots;
         let reverse = scan.reverse;
         let options = read_options_until(self.until);
         // The commit checks the range, so the shards need no common moment.
@@ -188,17 +191,25 @@ impl Transaction {
         });
 
         let mut items: Vec<KeyValue> = Vec::new();
+        let mut parts = Vec::new();
+        let mut unread = requested.clone();
         while let Some(page) = pages.try_next().await? {
             if page.unordered.is_some() {
                 let reason =
                     "a transaction cannot scan a hash keyspace; read single keys, or use an ordered keyspace";
                 return Err(Error::invalid("range", reason));
             }
-            self.run.locked().read.add_snapshot(page.as_of);
+
+            let passed = match page.rest.filter(|rest| !rest.is_empty()) {
+                Some(rest) => std::mem::replace(&mut unread, rest).without(&unread),
+                None => vec![unread.clone()],
+            };
+            parts.extend(passed.into_iter().map(|range| ReadRange { range, as_of: page.as_of }));
             items.extend(page.items);
         }
 
         // A scan that has reached its limit says nothing about the range beyond its last key.
+        let mut covered = requested.clone();
         if items.len() >= wanted
             && let Some(last) = items.last()
         {
@@ -208,7 +219,10 @@ impl Transaction {
                 covered.end = KeyRange::of_key(&last.key).end;
             }
         }
-        self.run.locked().read.add_range(covered, items)
+
+        let read = &mut self.run.locked().read;
+        read.add_pages(requested, &covered, parts, snapshots_before);
+        read.add_range(covered, items)
     }
 
     /// Stores a value at the end of the transaction.
@@ -369,7 +383,7 @@ impl Run {
 
     /// Ends a run with what its function has returned.
     async fn end<T>(
-        self,
+        &self,
         returned: Result<T, FunctionError>,
         kv: &Kv,
         until: Instant,
@@ -486,54 +500,6 @@ impl Run {
             Some(conflict) if !is_injected("bound-fails-on-old-read") => Ok(RunOutcome::Conflict(conflict)),
             Some(_) | None => Err(TransactionError::Function(OutOfBounds::new(failed.key().clone()).into())),
         }
-    }
-
-    /// The first key that another write has changed since it was read. One consistent snapshot needs no check.
-    async fn first_outdated(&self, kv: &Kv, until: Instant) -> Result<Option<Conflict>> {
-        if self.read.snapshots <= 1 {
-            return Ok(None);
-        }
-
-        // A read of keys is atomic, but a scan reads each shard at another moment unless it has a timestamp.
-        let read = if self.read.ranges().is_empty() {
-            ReadKind::Linearizable
-        } else {
-            ReadKind::At(self.read.newest)
-        };
-
-        match self.read_again(kv, ReadOptions { read, ..read_options_until(until) }).await {
-            Ok(current) => Ok(self.read.outdated(&current)),
-            // All shards were idle for so long that the next write has ended the history of that timestamp.
-            Err(error) if error.is_history_lost() => Ok(Some(Conflict::Unknown)),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Reads all keys and ranges of the read set again, and returns the keys that exist.
-    async fn read_again(&self, kv: &Kv, options: ReadOptions) -> Result<BTreeMap<Key, Versioned>> {
-        let mut current = BTreeMap::new();
-
-        let keys = self.read.single_keys();
-        if !keys.is_empty() {
-            let found = kv.batch_get(keys.clone(), options).await?.found;
-            current.extend(keys.into_iter().zip(found).filter_map(|(key, found)| Some((key, found?))));
-        }
-
-        for range in self.read.ranges() {
-            // One key more than before already proves that the range has changed.
-            let known_keys = self.read.keys().filter(|key| range.contains(key)).count();
-            let limit = Some(known_keys as u64 + 1);
-            let mut pages = kv.per_shard().scan(ScanOptions {
-                limit,
-                keys_only: true,
-                options,
-                ..ScanOptions::of(range.clone())
-            });
-            while let Some(page) = pages.try_next().await? {
-                current.extend(page.items.into_iter().map(|item| (item.key, item.versioned)));
-            }
-        }
-        Ok(current)
     }
 }
 

@@ -1,16 +1,15 @@
 //! Runs the function of a transaction until it commits: decides when, and how, the next run begins.
 
-use std::num::NonZeroU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
 use quorate_api::error::{Error, Result};
-use quorate_api::wire::convert::KEYS_MAX;
 use quorate_base::env::sync::Locked;
 use quorate_base::types::{Key, Ttl, Value};
 
+use super::delay::{Delay, LostRun};
 use super::{Committed, FunctionError, Run, RunOutcome, Transaction, TransactionError, WRITE_TIME_MIN};
 use crate::kv::Kv;
 use crate::lines::{Subject, Ticket, Turn};
@@ -30,10 +29,10 @@ const HURRY_SCALE: Duration = Duration::from_secs(40);
 const STARVING_RUNS: u32 = 8;
 const STARVING_LEFT: Duration = Duration::from_secs(3);
 const PAUSE_STARVING: Duration = Duration::from_millis(1);
-/// After so many conflicts, a transaction asks the nodes to delay other writes of the keys that it has read.
+/// After so many conflicts, a transaction asks the nodes to delay other writes of what it has read.
 const CONFLICTS_BEFORE_DELAY: u32 = 2;
-/// After this time, the nodes have ended that delay by themselves.
-const DELAY_END_MAX: Duration = Duration::from_millis(250);
+/// A reader of busy ranges gives up after so many runs that a delay could not protect: its fifth run.
+const UNPROTECTED_RUNS_MAX: u32 = 3;
 
 impl Kv {
     /// Runs a function that reads and changes keys. Either all of its changes are applied, at one moment at which
@@ -66,34 +65,40 @@ impl Kv {
     {
         let mut runs = Runs::new(self);
         loop {
-            let kv = runs.prepare_run().await;
+            let mut delay = runs.prepare_run().await;
             let began = Instant::now();
             let run = Arc::<Mutex<Run>>::default();
-            let txn = Transaction { kv: kv.clone(), until: runs.until, run: Arc::clone(&run) };
+            let txn = Transaction { kv: delay.kv.clone(), until: runs.until, run: Arc::clone(&run) };
             let returned = function(txn).await;
             let run = std::mem::take(&mut *run.locked());
+
+            let is_read_only = returned.is_err() || run.changes.is_empty();
+            if !is_read_only {
+                delay.end_ranges().await;
+            }
 
             let contested = if returned.is_ok() { run.contested() } else { Vec::new() };
             let commit = match runs.ticket.begin_commit(contested.clone()) {
                 Ok(commit) => commit,
                 Err(subject) => {
-                    runs.end_delay(&kv).await;
+                    delay.end().await;
                     runs.wait_for_turn(subject).await?;
                     continue;
                 }
             };
 
-            let has_scanned = !run.read.ranges().is_empty();
-            let read_keys = run.read.keys().take(KEYS_MAX).cloned().collect();
-            let outcome = run.end(returned, &kv, runs.until).await;
+            let outcome = run.end(returned, &delay.kv, runs.until).await;
             drop(commit);
             let took = began.elapsed();
-            runs.end_delay(&kv).await;
+            delay.end().await;
             match outcome {
                 Ok(RunOutcome::Committed(committed)) => return Ok(committed),
                 Ok(RunOutcome::Conflict(conflict)) => {
-                    runs.read_keys = read_keys;
-                    runs.wait_after(conflict, &contested, took, has_scanned).await?;
+                    let is_unprotected =
+                        matches!(conflict, Conflict::Range(_)) && delay.has_failed_to_protect(took);
+                    runs.unprotected += u32::from(is_read_only && is_unprotected);
+                    runs.wait_after(conflict, LostRun { read: run.read, is_read_only }, &contested, took)
+                        .await?;
                 }
                 Err(error) => return Err(runs.cause_of(error, began)),
             }
@@ -140,10 +145,9 @@ struct Runs<'a> {
     until: Instant,
     ticket: Ticket,
     conflicts: u32,
-    /// What the last run has read. A conflict names only one key, but all may be hot.
-    read_keys: Vec<Key>,
-    /// The delay of other writes for the present run.
-    delay_id: Option<NonZeroU64>,
+    /// The runs that only read, and that a delay could not protect.
+    unprotected: u32,
+    last_lost: Option<LostRun>,
     /// Why the transaction has not committed so far.
     obstacle: Option<Error>,
 }
@@ -152,32 +156,20 @@ impl Runs<'_> {
     fn new(kv: &Kv) -> Runs<'_> {
         let until = Instant::now() + kv.sender().deadline();
         let ticket = Ticket::new(Arc::clone(kv.lines()), kv.keyspace().cloned());
-        Runs { kv, until, ticket, conflicts: 0, read_keys: Vec::new(), delay_id: None, obstacle: None }
+        Runs { kv, until, ticket, conflicts: 0, unprotected: 0, last_lost: None, obstacle: None }
     }
 
     fn time_left(&self) -> Duration {
         self.until.saturating_duration_since(Instant::now())
     }
 
-    /// Returns the client for the next run. Writes without a read never conflict, so they could beat every run.
-    async fn prepare_run(&mut self) -> Kv {
-        if self.conflicts < CONFLICTS_BEFORE_DELAY || self.read_keys.is_empty() {
-            return self.kv.clone();
-        }
-
-        // The delayed writes may be those of this client, and have all its permits.
-        let kv = self.kv.with_own_permits();
-        let id = NonZeroU64::MIN.saturating_add((kv.sender().ids().jitter() * u64::MAX as f64) as u64);
-        self.delay_id = Some(id);
-        // The run is correct without the delay.
-        let _ = kv.set_delay(self.read_keys.clone(), id, true, Some(self.time_left())).await;
-        kv
-    }
-
-    /// Lets the delayed writes continue. `kv` is the client of the run.
-    async fn end_delay(&mut self, kv: &Kv) {
-        if let Some(id) = self.delay_id.take() {
-            let _ = kv.set_delay(self.read_keys.clone(), id, false, Some(DELAY_END_MAX)).await;
+    /// Writes without a read never conflict, so they could beat every run.
+    async fn prepare_run(&self) -> Delay {
+        match &self.last_lost {
+            Some(lost) if self.conflicts >= CONFLICTS_BEFORE_DELAY => {
+                Box::pin(Delay::begin(self.kv, lost, self.until)).await
+            }
+            Some(_) | None => Delay::none(self.kv),
         }
     }
 
@@ -185,11 +177,19 @@ impl Runs<'_> {
     async fn wait_after(
         &mut self,
         conflict: Conflict,
+        lost: LostRun,
         contested: &[Subject],
         took: Duration,
-        has_scanned: bool,
     ) -> Result<()> {
         self.conflicts += 1;
+        if self.unprotected >= UNPROTECTED_RUNS_MAX {
+            return Err(too_busy(&conflict, self.conflicts));
+        }
+
+        // Only a commit makes other writes to its ranges wait.
+        let has_scanned = !lost.read.ranges().is_empty() && !lost.is_read_only;
+        self.last_lost = Some(lost);
+
         let reason =
             format!("other writes have changed it in each of {} runs; nothing was changed", self.conflicts);
         let obstacle = Error::unavailable(&conflict, reason);
@@ -232,6 +232,14 @@ impl Runs<'_> {
             Some(_) | None => error,
         }
     }
+}
+
+fn too_busy(conflict: &Conflict, runs: u32) -> Error {
+    let reason = format!(
+        "other writes have changed it in each of {runs} runs; to delay them, a transaction needs the right to write it, and \
+         must take less than 250 ms; read at one timestamp instead"
+    );
+    Error::unavailable(conflict, reason)
 }
 
 /// The pause after a conflict. `took` is the duration of the last run, and `left` the time until the deadline.

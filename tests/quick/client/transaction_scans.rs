@@ -1,6 +1,7 @@
 //! Transactions of the client library that scan, while other clients add keys to the range.
 
 use std::cell::{Cell, RefCell};
+use std::time::Duration;
 
 use quorate::client::kv::ScanOptions;
 use quorate::client::transaction::TransactionError;
@@ -9,6 +10,7 @@ use quorate::error::{Error, Result};
 use quorate::types::keyspace::{Buckets, Definition, Keyspace, Layout};
 use quorate::types::request::Mutation;
 use quorate::types::{Key, KeyRange};
+use tokio::time::sleep;
 
 use super::{all, get};
 use crate::fake::Cluster;
@@ -173,29 +175,87 @@ async fn a_scanned_key_is_checked_even_if_the_transaction_overwrites_or_deletes_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_scan_of_two_shards_without_changes_is_checked_at_one_timestamp() {
-    let (cluster, kv) = with_seats(&["zoe"]);
-    cluster.split("seat/m");
-    // The only booking always leaves the shard that is read next, so a check with a timestamp for each shard would miss it too.
-    for (page, from, to) in
-        [(1, "seat/zoe", "seat/ann"), (2, "seat/ann", "seat/zoe"), (3, "seat/zoe", "seat/ann")]
-    {
-        let moved = vec![
-            Mutation::Delete { key: Key::from(from) },
-            Mutation::Put { key: to.into(), value: "1".into() },
-        ];
-        cluster.state().changes_before_page.insert(page, moved);
+async fn a_scan_of_two_shards_without_changes_shows_one_moment_also_with_old_nodes() {
+    for (has_old_nodes, expected) in [(false, vec!["", "", "ann=1"]), (true, vec!["", "ann=1"])] {
+        let (cluster, kv) = with_seats(&["zoe"]);
+        cluster.split("seat/m");
+        cluster.state().lacks_range_checks = has_old_nodes;
+        // The only booking always leaves the shard that is read next, so a second scan would miss it too.
+        for (page, from, to) in
+            [(1, "seat/zoe", "seat/ann"), (2, "seat/ann", "seat/zoe"), (3, "seat/zoe", "seat/ann")]
+        {
+            let moved = vec![
+                Mutation::Delete { key: Key::from(from) },
+                Mutation::Put { key: to.into(), value: "1".into() },
+            ];
+            cluster.state().changes_before_page.insert(page, moved);
+        }
+        let seen = RefCell::new(Vec::new());
+        let done = kv.transact(async |txn| {
+            txn.get("stage").await?;
+            let list = listed(&txn, seats()).await?;
+            seen.borrow_mut().push(list);
+            Ok(())
+        });
+        done.await.unwrap();
+        assert_eq!(seen.take(), expected);
+        assert!(!cluster.take_calls().contains("write"));
     }
-    let seen = RefCell::new(Vec::new());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_that_changes_between_its_get_and_a_scan_of_it_runs_a_reader_again() {
+    let (cluster, kv) = with_seats(&["ann"]);
+    let runs = Cell::new(0);
     let done = kv.transact(async |txn| {
-        txn.get("stage").await?;
-        let list = listed(&txn, seats()).await?;
-        seen.borrow_mut().push(list);
+        txn.get("seat/ann").await?;
+        if is_first(&runs) {
+            cluster.store("seat/ann", "2");
+            cluster.store("seat/bob", "2");
+        }
+        Ok(listed(&txn, seats()).await?)
+    });
+    assert_eq!(done.await.unwrap().returned, "ann=2 bob=2");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_that_no_delay_protects_fails_after_five_runs() {
+    for (refuses_delays, pause_ms) in [(true, 0), (false, 300)] {
+        let (cluster, kv) = with_seats(&[]);
+        cluster.state().refuses_delays = refuses_delays;
+        let runs = Cell::new(0);
+        let done = kv.transact(async |txn| {
+            txn.scan(seats()).await?;
+            cluster.store(format!("seat/{}", runs.replace(runs.get() + 1)), "1");
+            sleep(Duration::from_millis(pause_ms)).await;
+            Ok(txn.get("stage").await?)
+        });
+
+        let error = done.await.unwrap_err().to_string();
+        assert!(error.contains("each of 5 runs") && error.contains("read at one timestamp"), "{error}");
+        assert_eq!(runs.get(), 5);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_delay_of_ranges_ends_before_the_commit_of_a_run_that_writes_after_all() {
+    let (cluster, kv) = with_seats(&[]);
+    let done = kv.transact(async |txn| {
+        let count = txn.scan(seats()).await?.len();
+        if count < 2 {
+            cluster.store(format!("seat/{count}"), "1");
+            txn.get("stage").await?;
+        } else {
+            txn.put("seat/zoe", "1");
+        }
         Ok(())
     });
     done.await.unwrap();
-    assert_eq!(seen.take(), ["", "ann=1"]);
-    assert!(!cluster.take_calls().contains("write"));
+
+    let calls = cluster.take_calls();
+    let kinds: Vec<&str> = calls.split_whitespace().filter(|word| !word.starts_with('n')).collect();
+    let last_run = &kinds[kinds.iter().position(|kind| *kind == "delay").unwrap()..];
+    assert_eq!(last_run, ["delay", "batch-get", "scan", "end-delay", "write", "batch-get"]);
 }
 
 #[tokio::test(start_paused = true)]

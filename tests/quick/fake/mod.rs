@@ -33,10 +33,10 @@ use quorate::types::{
     ClusterId, GroupId, Incarnation, Key, KeyRange, NodeId, ReplicaId, RequestId, ShardId, Timestamp, number,
 };
 use quorate::wire::request::{
-    AdminRequest, AdminResponse, AppendRequest, AppendResponse, Call, ChangesPage, Channel,
-    ConsistentSnapshot, GroupStatus, KeyRequest, KeyResponse, Lineage, NodeStatus, Page, ReadChanges,
-    ReadableShard, Request, Response, Route, RoutingRequest, RoutingResponse, Scan, Service, ShardRoute,
-    SnapshotHeader, WatchShard, WatchedShard,
+    AdminRequest, AdminResponse, AppendRequest, AppendResponse, Call, ChangesPage, Channel, CheckRanges,
+    ConsistentSnapshot, GroupStatus, KeyRequest, KeyResponse, Lineage, NodeStatus, Page, RangeAction,
+    ReadChanges, ReadRange, ReadableShard, Request, Response, Route, RoutingRequest, RoutingResponse, Scan,
+    Service, ShardRoute, SnapshotHeader, WatchShard, WatchedShard,
 };
 
 /// The cluster's time at the start.
@@ -104,6 +104,10 @@ pub(crate) struct State {
     pub(crate) pages_left: Option<u64>,
     /// Scans get no answer.
     pub(crate) scans_hang: bool,
+    /// Like a cluster with nodes of 0.11.0.
+    pub(crate) lacks_range_checks: bool,
+    /// As for a user who may only read.
+    pub(crate) refuses_delays: bool,
     /// The state of placement.
     pub(crate) placement: Placement,
     /// The keyspaces in the order of their creation.
@@ -156,6 +160,8 @@ impl Cluster {
             access: Default::default(),
             pages_left: None,
             scans_hang: false,
+            lacks_range_checks: false,
+            refuses_delays: false,
             calls: Vec::new(),
             write_ids: Vec::new(),
             busiest: 0,
@@ -283,6 +289,11 @@ impl State {
             Request::Keys(KeyRequest::Get(_)) => "get",
             Request::Keys(KeyRequest::BatchGet(_)) => "batch-get",
             Request::Keys(KeyRequest::Scan(_)) => "scan",
+            Request::Keys(KeyRequest::CheckRanges(check)) => match check.action {
+                RangeAction::Check => "check",
+                RangeAction::BeginDelay(_) => "delay",
+                RangeAction::EndDelay(_) => "end-delay",
+            },
             Request::Keys(KeyRequest::Write(_)) => "write",
             Request::Admin(AdminRequest::Status(_)) => "status",
             Request::Admin(AdminRequest::TransferLeader(_)) => "transfer",
@@ -414,6 +425,23 @@ impl State {
                 }
                 let (left, right) = self.split(split.at)?;
                 Ok(Response::Admin(AdminResponse::SplitShard(left, right)))
+            }
+            Request::Keys(KeyRequest::CheckRanges(check)) => {
+                if self.lacks_range_checks {
+                    return Err(Error::invalid(CheckRanges::CALL, "a node does not support it"));
+                }
+                if self.refuses_delays && check.action != RangeAction::Check {
+                    return Err(Error::PermissionDenied {
+                        user: "ann".into(),
+                        reason: "it may only read".into(),
+                    });
+                }
+                let has_changed = |read: &ReadRange| {
+                    self.history.iter().any(|one| one.version > read.as_of && read.range.contains(&one.key))
+                };
+                let changed =
+                    check.ranges.iter().position(has_changed).filter(|_| check.action == RangeAction::Check);
+                Ok(Response::Keys(KeyResponse::CheckRanges(changed)))
             }
             Request::Keys(KeyRequest::HoldHistory(hold)) => {
                 let shard = self.shards[self.shard_at(Anchor::At(&hold.key))].clone();
