@@ -45,7 +45,7 @@ func TestTagsAreThoseOfTheProtoFiles(t *testing.T) {
 
 	for _, m := range []*method{
 		methodStatus, methodGet, methodBatchGet, methodWrite, methodDeleteRange, methodScan, methodWatch, methodKeyHistory,
-		methodLocate, methodListKeyspaces,
+		methodCheckRanges, methodLocate, methodListKeyspaces,
 	} {
 		_, name, _ := strings.Cut(strings.ToLower(m.path[1:]), "/")
 		equal(t, fmt.Sprint(m.clusterField), tags[name+"request.clusterid"])

@@ -143,17 +143,48 @@ func (tx *Tx) confirm(lock *Lock, hasSucceeded bool) error {
 	return lock.verify(ctx)
 }
 
-// validate reads everything again. One consistent snapshot needs no check.
+// validate checks that all reads were current together. One consistent snapshot needs no check.
 func (tx *Tx) validate(ctx context.Context) error {
+	tx.isReadOnly = true
 	if tx.read.snapshots.count <= 1 {
 		return nil
 	}
 
-	// A read of keys is atomic, but a scan reads each shard at another moment unless it has a timestamp.
-	if len(tx.read.ranges) > 0 {
+	asked := slices.Sorted(slices.Values(tx.read.asked))
+	current, _, err := tx.client.snapshot(ctx, asked, &options{})
+	if err != nil {
+		return err
+	}
+	if err := tx.read.compare(asked, current); err != nil {
+		return err
+	}
+
+	err = tx.checkParts(ctx)
+	if refusal, ok := errors.AsType[*Error](err); ok && refusal.field == methodCheckRanges.newCall {
+		// One timestamp shows each write whole, but its order of writes depends on the clocks.
 		return tx.compareWith(ctx, &freshness{At: &tx.read.snapshots.newest})
 	}
-	return tx.compareWith(ctx, nil)
+	return err
+}
+
+// checkParts returns a conflict if a write may have changed a page since it was read.
+func (tx *Tx) checkParts(ctx context.Context) error {
+	for parts := range slices.Chunk(tx.read.partsToCheck(), keysMax) {
+		request := &checkRangesRequest{Ranges: parts, Keyspace: tx.client.keyspace}
+		isComplete := func(r *checkRangesResponse) bool { return int(r.Index) < len(parts) }
+		responses, err := read(ctx, tx.client, methodCheckRanges, request, nil, isComplete)
+		if err != nil {
+			return err
+		}
+
+		if responses[0].Changed {
+			scanned := tx.read.subjectOf(condition{Key: parts[responses[0].Index].Range.Start})
+			lost := conflict(&scanned).(*Error)
+			lost.isBusyRange = true
+			return lost
+		}
+	}
+	return nil
 }
 
 // compareWith returns a conflict if the reads differ from those of a moment, or with nil from linearizable ones.
@@ -166,7 +197,7 @@ func (tx *Tx) compareWith(ctx context.Context, moment *freshness) error {
 	if err != nil {
 		return err
 	}
-	return tx.read.compare(current)
+	return tx.read.compare(tx.read.namedKeys(), current)
 }
 
 // readAgain returns the existing keys among all that was read. It ends early in a range with more keys than before.
@@ -179,7 +210,7 @@ func (tx *Tx) readAgain(ctx context.Context, moment *freshness) (map[string]Entr
 
 	for _, keys := range tx.read.ranges {
 		o.limit = tx.read.countIn(keys) + 1
-		entries, err := readOrdered(ctx, tx.client.newScan(keys, o))
+		entries, _, err := readOrdered(ctx, tx.client.newScan(keys, o))
 		if err != nil {
 			return nil, err
 		}

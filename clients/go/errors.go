@@ -51,9 +51,12 @@ type Error struct {
 	Version uint64
 
 	message string
+	field   string // the invalid field of the request
 	matches []error
 	resolve func(context.Context) (Written, error)
 	changed *condition // the key or range of a conflict, if it is known
+
+	isBusyRange bool // the check of a range has failed, which a delay of that range can prevent
 }
 
 func (e *Error) Error() string {

@@ -71,6 +71,11 @@ func noAnswer(address string, cause any) *failure {
 	return f
 }
 
+func unsupported(address, call string) *failure {
+	message := fmt.Sprintf("%s does not support %s; upgrade all nodes", address, call)
+	return &failure{reason: "INVALID", message: message, field: call, isFromNode: true}
+}
+
 // failureOfStatus takes the text of a gRPC status, and its encoded google.rpc.Status.
 func failureOfStatus(address, text string, encoded []byte) *failure {
 	var status googleStatus
@@ -169,6 +174,7 @@ func (f *failure) toError() *Error {
 		class = ErrUnavailable
 	}
 	err := newError(class, f.reason, "%s", f.message).matching(f.contextError)
+	err.field = f.field
 	// Any other cause may be the error of another request, as in a group of goroutines.
 	if errors.Is(f.contextCause, ErrLockLost) {
 		err.matching(ErrLockLost)

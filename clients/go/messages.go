@@ -17,7 +17,8 @@ type method struct {
 	clusterField uint64
 	idField      uint64 // 0 for a read
 	fitsStream   bool
-	use          use // any other than useSmall does not wait behind the limits of attempts in progress
+	newCall      string // if nodes of 0.11.0 lack it: the field of the failure that the request then gets
+	use          use    // any other than useSmall does not wait behind the limits of attempts in progress
 }
 
 var (
@@ -27,6 +28,7 @@ var (
 	methodWrite         = &method{path: "/quorate.v1.Kv/Write", clusterField: 4, idField: 3, fitsStream: true}
 	methodDeleteRange   = &method{path: "/quorate.v1.Kv/DeleteRange", clusterField: 4, idField: 3}
 	methodScan          = &method{path: "/quorate.v1.Kv/Scan", clusterField: 8}
+	methodCheckRanges   = &method{path: "/quorate.v1.Kv/CheckRanges", clusterField: 2, newCall: "check_ranges"}
 	methodWatch         = &method{path: "/quorate.v1.Kv/Watch", clusterField: 7}
 	methodKeyHistory    = &method{path: "/quorate.v1.Kv/KeyHistory", clusterField: 4}
 	methodLocate        = &method{path: "/quorate.v1.Placement/Locate", clusterField: 2}
@@ -113,6 +115,23 @@ type batchGetItem struct {
 type batchGetResponse struct {
 	Items    []batchGetItem `pb:"1"`
 	Answered []answered     `pb:"2"`
+}
+
+type readRange struct {
+	Range *keyRange `pb:"1"`
+	AsOf  uint64    `pb:"2,fixed64"`
+}
+
+type checkRangesRequest struct {
+	Ranges     []readRange `pb:"1"`
+	Keyspace   string      `pb:"3"`
+	BeginDelay uint64      `pb:"4"`
+	EndDelay   uint64      `pb:"5"`
+}
+
+type checkRangesResponse struct {
+	Changed bool   `pb:"1"`
+	Index   uint32 `pb:"2"`
 }
 
 type deleteRangeRequest struct {

@@ -94,6 +94,11 @@ func (r keyRange) encloses(other keyRange) bool {
 	return r.Start <= other.Start && other.Start <= other.End && (r.End == "" || other.End <= r.End)
 }
 
+// within returns the keys that are also in another range.
+func (r keyRange) within(other keyRange) keyRange {
+	return keyRange{max(r.Start, other.Start), min(cmp.Or(r.End, other.End), cmp.Or(other.End, r.End))}
+}
+
 // without returns the parts before and after another range that are not empty.
 func (r keyRange) without(other keyRange) []keyRange {
 	var parts []keyRange

@@ -20,15 +20,20 @@ type snapshots struct {
 	newest uint64
 }
 
-func (s *snapshots) add(more snapshots) {
-	s.count += more.count
-	s.newest = max(s.newest, more.newest)
+func (s *snapshots) add(asOf uint64) {
+	s.count++
+	s.newest = max(s.newest, asOf)
 }
 
 type readSet struct {
 	entries   map[string]Entry // what gets have asked for and scans have found; version 0 if absent
 	ranges    []keyRange       // what scans have covered, in order; no two touch
+	requested []keyRange       // the same without the limits of the scans
+	asked     []string         // the keys whose results come from gets
+	parts     []readRange      // what each page has covered
 	snapshots snapshots
+
+	endsWithPage bool // the last read was a page
 }
 
 // has reports whether a key needs no further read.
@@ -80,6 +85,42 @@ func (r *readSet) gap(keys keyRange, isReverse bool) *keyRange {
 	return &gaps[0]
 }
 
+// addKeys takes the results of a get.
+func (r *readSet) addKeys(keys []string, found map[string]Entry, asOf uint64) {
+	for _, key := range keys {
+		if !r.has(key) {
+			r.entries[key] = found[key]
+			r.asked = append(r.asked, key)
+		}
+	}
+	r.snapshots.add(asOf)
+	r.endsWithPage = false
+}
+
+// addParts takes the pages of a scan that has covered some of the requested keys.
+func (r *readSet) addParts(requested, covered keyRange, parts []readRange) {
+	for _, part := range parts {
+		r.snapshots.add(part.AsOf)
+		if keys := part.Range.within(covered); !keys.isEmpty() {
+			r.parts = append(r.parts, readRange{&keys, part.AsOf})
+			r.endsWithPage = true
+		}
+	}
+	r.requested = merged(append(r.requested, requested))
+}
+
+// partsToCheck returns what must be unchanged after a second read of the asked keys has found the same versions.
+//
+// If the last read was a page, all else must have been current at its moment, and it needs no check. But an absent
+// key can have existed at that moment without a trace in a second read.
+func (r *readSet) partsToCheck() []readRange {
+	isAbsent := func(key string) bool { return r.entries[key].Version == 0 }
+	if r.endsWithPage && !slices.ContainsFunc(r.asked, isAbsent) {
+		return r.parts[:len(r.parts)-1]
+	}
+	return r.parts
+}
+
 // addRange takes all keys of a range. It fails if no write could check them.
 func (r *readSet) addRange(keys keyRange, entries []Entry) error {
 	for _, entry := range entries {
@@ -119,9 +160,9 @@ func (r *readSet) subjectOf(changed condition) condition {
 	return condition{NoOtherKeys: &r.ranges[index]}
 }
 
-// compare returns a conflict unless a second read has found the same versions.
-func (r *readSet) compare(current map[string]Entry) error {
-	for _, key := range slices.AppendSeq(r.namedKeys(), maps.Keys(current)) {
+// compare returns a conflict unless a second read has found the same versions of these keys, and no others.
+func (r *readSet) compare(keys []string, current map[string]Entry) error {
+	for _, key := range slices.AppendSeq(keys, maps.Keys(current)) {
 		if r.entries[key].Version != current[key].Version {
 			return conflict(&condition{Key: key})
 		}

@@ -63,7 +63,7 @@ type scan struct {
 	left        int
 	isPerShard  bool
 	isUnordered bool
-	snapshots   snapshots
+	asOf        uint64 // of the last page
 }
 
 func (c *Client) newScan(keys keyRange, o *options) *scan {
@@ -122,7 +122,7 @@ func (s *scan) moment() uint32 {
 func (s *scan) continueAfter(page scanResponse) {
 	s.left -= len(page.Items)
 	s.isUnordered = s.isUnordered || page.Unordered
-	s.snapshots.add(snapshots{1, page.AsOf})
+	s.asOf = page.AsOf
 
 	s.rest.Range = page.Resume
 	s.rest.AsOf = page.ResumeAsOf

@@ -167,6 +167,9 @@ func sendOnce[R any](
 		} else {
 			messages, f = r.link.call(ctx, r.method, body)
 		}
+		if f != nil && f.isUnimplemented && r.method.newCall != "" {
+			return unsupported(address, r.method.newCall)
+		}
 		return f
 	}
 

@@ -25,11 +25,10 @@ const (
 	starvingRuns = 8
 	starvingLeft = 3 * time.Second
 
-	// After so many conflicts, each run delays the writes of all keys that the last one has read.
+	// After so many conflicts, each run delays the writes of all that the last one has read.
 	conflictsBeforeDelay = 2
-	delayedKeysMax       = 1000 // the most keys of one request
-	// After this time, the nodes have ended the delay by themselves.
-	delayEndMax = 250 * time.Millisecond
+	// A reader of busy ranges gives up after so many runs that a delay could not protect: its fifth run.
+	unprotectedRunsMax = 3
 )
 
 // Transact runs a function and applies its changes together, as if no other write happened in between. It takes
@@ -72,7 +71,8 @@ type transaction struct {
 
 	wasGivenTurn bool // for the next run; the turn may have ended since
 	conflicts    int
-	lostKeys     []string // what the run of the last conflict has read
+	unprotected  int // the runs that a delay could not protect
+	lostRun      *Tx // that of the last conflict
 }
 
 // run calls the function and commits. If the function must run again, it waits until it may.
@@ -95,6 +95,7 @@ func (t *transaction) run(function func(*Tx) error) (runsAgain bool, err error) 
 		// An outdated value may also have caused the error of the function.
 		err = tx.confirm(t.lock, returned == nil)
 	} else {
+		tx.endRangeDelay()
 		ahead, err = t.maybeCommit(tx, time.Since(began))
 	}
 	took := time.Since(began)
@@ -113,8 +114,8 @@ func (t *transaction) run(function func(*Tx) error) (runsAgain bool, err error) 
 func (t *transaction) begin() *Tx {
 	tx := &Tx{ctx: t.ctx, deadline: t.deadline, client: t.client, changes: map[string]change{}, bounds: map[string]bounds{}}
 	tx.read.entries = map[string]Entry{}
-	if t.conflicts >= conflictsBeforeDelay && len(t.lostKeys) > 0 {
-		tx.delayWrites(t.lostKeys)
+	if t.conflicts >= conflictsBeforeDelay {
+		tx.delayWrites(t.lostRun)
 	}
 	return tx
 }
@@ -141,8 +142,16 @@ func (t *transaction) maybeCommit(tx *Tx, took time.Duration) (ahead *condition,
 // waitAfter takes a conflict, and waits for a turn or takes a pause.
 func (t *transaction) waitAfter(lost *Error, tx *Tx, took time.Duration) (runsAgain bool, err error) {
 	t.conflicts++
-	read := tx.read.namedKeys()
-	t.lostKeys = read[:min(len(read), delayedKeysMax)]
+	t.lostRun = tx
+	if lost.isBusyRange && tx.delay.failedToProtect(took) {
+		t.unprotected++
+	}
+	if t.unprotected >= unprotectedRunsMax {
+		const format = "other writes changed %s during the last of %d runs; to delay them, a transaction needs the " +
+			"right to write it, and must take less than 250 ms; read at one timestamp instead"
+		return false, newError(ErrConflict, "CONFLICT", format, lost.changed.subject(), t.conflicts)
+	}
+
 	if subject, needsLine := t.subjectAfter(lost, tx); !needsLine {
 		t.wasGivenTurn = false
 		t.client.sender.lines.leave(t.place)
@@ -152,7 +161,8 @@ func (t *transaction) waitAfter(lost *Error, tx *Tx, took time.Duration) (runsAg
 
 	// A commit just before the deadline would have an unknown outcome.
 	left := time.Until(t.deadline)
-	pause := pauseAfter(t.conflicts, took, left, len(tx.read.ranges) > 0, rand.Float64())
+	// Only a commit makes other writes to its ranges wait.
+	pause := pauseAfter(t.conflicts, took, left, len(tx.read.ranges) > 0 && !tx.isReadOnly, rand.Float64())
 	if pause+min(2*took, requestTimeMin) >= left {
 		return false, lost
 	}

@@ -7,7 +7,6 @@ import (
 	"cmp"
 	"context"
 	"maps"
-	"math/rand/v2"
 	"slices"
 	"strconv"
 	"time"
@@ -29,11 +28,12 @@ type Tx struct {
 	changes  map[string]change
 	added    []string          // the keys whose first change was an addition, in that order
 	bounds   map[string]bounds // of the stored numbers; they stay after a put or a delete
-	delay    *batchGetRequest  // that has delayed other writes for this run
+	delay    delay
 
 	isRunning     bool
 	err           error // the first one
 	hasFailedRead bool
+	isReadOnly    bool // it has ended without a write
 }
 
 type changeKind int
@@ -212,31 +212,6 @@ func (tx *Tx) requestContext() (context.Context, context.CancelFunc) {
 	return context.WithTimeout(tx.ctx, max(time.Until(tx.deadline), requestTimeMin))
 }
 
-// delayWrites lets the run win against writes without a read, which never lose and never wait in a line. The
-// delayed writes can take all permits of the client, so the requests of the run need none.
-func (tx *Tx) delayWrites(keys []string) {
-	ctx, cancel := tx.requestContext()
-	defer cancel()
-
-	tx.client = &Client{sender: tx.client.sender, keyspace: tx.client.keyspace, isUrgent: true}
-	tx.delay = &batchGetRequest{Keys: keys, Keyspace: tx.client.keyspace, DelayWrites: true, DelayID: rand.Uint64() | 1}
-	// No result depends on the delay, and the reads of the function report an outage.
-	read[struct{}](ctx, tx.client, methodBatchGet, tx.delay, nil, nil)
-}
-
-// endDelay lets the delayed writes continue, whatever the result of the run is.
-func (tx *Tx) endDelay() {
-	if tx.delay == nil {
-		return
-	}
-	ctx, cancel := context.WithTimeout(tx.ctx, delayEndMax)
-	defer cancel()
-
-	tx.delay.DelayWrites = false
-	read[struct{}](ctx, tx.client, methodBatchGet, tx.delay, nil, nil)
-	tx.delay = nil
-}
-
 func (tx *Tx) readKeys(keys []string) error {
 	ctx, cancel := tx.requestContext()
 	defer cancel()
@@ -245,10 +220,7 @@ func (tx *Tx) readKeys(keys []string) error {
 	if err != nil {
 		return err
 	}
-	tx.read.snapshots.add(snapshots{1, asOf})
-	for _, key := range keys {
-		tx.read.entries[key] = found[key]
-	}
+	tx.read.addKeys(keys, found, asOf)
 	return nil
 }
 
@@ -259,36 +231,45 @@ func (tx *Tx) readRange(keys keyRange, o *options) error {
 	// The commit checks the range, so the shards need no common moment.
 	s := tx.client.newScan(keys, o)
 	s.isPerShard = true
-	entries, err := readOrdered(ctx, s)
+	entries, parts, err := readOrdered(ctx, s)
 	if err != nil {
 		return err
 	}
-	tx.read.snapshots.add(s.snapshots)
 
 	// At its limit, the scan has covered the range only up to its last key.
+	covered := keys
 	if len(entries) >= o.limit {
 		if last := entries[len(entries)-1].Key; o.has(optionReverse) {
-			keys.Start = last
+			covered.Start = last
 		} else {
-			keys.End = after(last)
+			covered.End = after(last)
 		}
 	}
-	return tx.read.addRange(keys, entries)
+	tx.read.addParts(keys, covered, parts)
+	return tx.read.addRange(covered, entries)
 }
 
-func readOrdered(ctx context.Context, s *scan) ([]Entry, error) {
-	var entries []Entry
+// readOrdered also returns what each page has covered.
+func readOrdered(ctx context.Context, s *scan) (entries []Entry, parts []readRange, err error) {
 	for !s.isComplete() {
+		passed := []keyRange{*s.rest.Range}
 		page, err := s.nextPage(ctx)
 		if err != nil {
-			return nil, err
+			return nil, nil, err
 		}
 		if s.isUnordered {
-			return nil, invalid("range", "a transaction cannot scan a hash keyspace; read single keys")
+			return nil, nil, invalid("range", "a transaction cannot scan a hash keyspace; read single keys")
 		}
 		entries = append(entries, page...)
+
+		if !s.isAtEnd() {
+			passed = passed[0].without(*s.rest.Range)
+		}
+		for _, keys := range passed {
+			parts = append(parts, readRange{&keys, s.asOf})
+		}
 	}
-	return entries, nil
+	return entries, parts, nil
 }
 
 // entriesBefore returns the first keys that a scan passes before it reaches a gap, which may be nil.
