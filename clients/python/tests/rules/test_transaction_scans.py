@@ -6,9 +6,10 @@ import pytest
 
 import quorate
 from quorate import ops
+from quorate._rules import failures
 from quorate._rules.arguments import key_range
 from quorate._rules.transactions import transact
-from quorate.v1.kv_pb2 import BatchGetResponse, KeyRange, ScanResponse
+from quorate.v1.kv_pb2 import BatchGetResponse, CheckRangesResponse, KeyRange, ScanResponse
 
 from .script import Script, condition_failed, done, refusal
 
@@ -22,6 +23,14 @@ def page(keys="", version=1, **fields):
 def batch(version, as_of=0):
     item = {"found": {"value": b"v", "version": version}} if version else {}
     return BatchGetResponse(items=[item], answered=[{"as_of": as_of}])
+
+
+def checked(changed=None):
+    return CheckRangesResponse(changed=changed is not None, index=changed)
+
+
+def parts(request):
+    return [(part.range.start.decode(), part.range.end.decode(), part.as_of) for part in request.ranges]
 
 
 class Txn:
@@ -174,23 +183,70 @@ def test_one_page_is_not_read_again():
     assert run(Script(page("bc")), lambda txn: txn.keys()) == "bc"
 
 
-@pytest.mark.parametrize(("of_get", "of_scan"), [(9, 5), (5, 9)])
-def test_several_snapshots_are_read_again_at_the_highest_timestamp(of_get, of_scan):
-    script = Script(batch(1, of_get), page("b", as_of=of_scan), batch(1, 9), page("b", as_of=9))
-    assert run(script, lambda txn: (txn.get("x"), txn.keys("a", "f"))) == (b"v", "b")
-    get, scan = script.requests[2:]
-    assert (get.keys, get.freshness.at) == ([b"x"], 9)
-    assert (scan.freshness.at, scan.limit, scan.keys_only) == (9, 2, True)
+def test_keys_are_read_again_and_then_each_page_is_checked_at_its_own_timestamp():
+    shards = page("b", as_of=9, resume=KeyRange(start=b"m", end=b"x")), page("n", as_of=5)
+    script = Script(*shards, batch(1), batch(1), checked())
+    assert run(script, lambda txn: (txn.keys("a", "x", 2), txn.get("y"))) == ("bn", b"v")
+    assert script.requests[3].keys == [b"y"]
+    assert parts(script.requests[4]) == [("a", "m", 9), ("m", "n\0", 5)]
 
 
+@pytest.mark.parametrize(
+    ("version", "expected"),
+    [(1, [("m", "x", 9)]), (0, [("m", "x", 9), ("a", "m", 5)])],
+    ids=["found", "absent"],
+)
+def test_last_page_needs_no_check_unless_a_key_was_absent(version, expected):
+    shards = page("n", as_of=9, resume=KeyRange(start=b"a", end=b"m")), page("b", as_of=5)
+    script = Script(batch(version), *shards, batch(version), checked())
+    run(script, lambda txn: (txn.get("y"), txn.keys("a", "x", reverse=True)))
+    assert parts(script.requests[-1]) == expected
+
+
+def test_key_that_changes_between_its_get_and_a_scan_of_it_runs_a_reader_again():
+    script = Script(batch(1), page("bc", 2), batch(2), batch(2), page("bd", 2), batch(2))
+    assert run(script, lambda txn: (txn.get("b"), txn.keys())[1]) == "bd"
+
+
+def two_shards():
+    return page("b", as_of=5, resume=KeyRange(start=b"m")), page(as_of=9)
+
+
+def test_third_run_of_a_reader_delays_its_ranges_until_it_ends_or_commits():
+    lost = *two_shards(), checked(0)
+    script = Script(*lost, *lost, checked(), page("e"), checked(), done())
+
+    def function(txn):
+        if txn.keys("a", limit=5) == "e":
+            txn.run.put("f", "v", None)
+
+    run(script, function)
+    begin, _, end, _ = script.requests[6:]
+    assert parts(begin) == parts(end) == [("a", "", 0)]
+    assert begin.begin_delay == end.end_delay != 0
+    assert script.delays == []
+
+
+def test_reader_without_the_right_to_delay_fails_after_five_runs():
+    lost = *two_shards(), checked(0)
+    script = Script(*lost, *lost, *(refusal("permission_denied"), *lost) * 3)
+    with pytest.raises(quorate.Conflict, match=r"5 runs.*read at one timestamp"):
+        run(script, lambda txn: txn.keys())
+
+
+@pytest.mark.parametrize(
+    "unsupported", [failures.of_status("a", "UNIMPLEMENTED", b""), refusal("invalid", field="check_ranges")]
+)
 @pytest.mark.parametrize(
     "again",
     [page("bc", as_of=9), page(as_of=9), page("b", 2, as_of=9), refusal("invalid", field="as_of")],
     ids=["added", "deleted", "changed", "history lost"],
 )
-def test_scan_of_two_shards_runs_again_unless_it_was_current_at_one_moment(again):
-    shards = page("b", as_of=5, resume=KeyRange(start=b"m")), page(as_of=9)
-    assert run(Script(*shards, again, page("e")), lambda txn: txn.keys()) == "e"
+def test_old_nodes_are_read_again_at_the_highest_timestamp(unsupported, again):
+    script = Script(*two_shards(), unsupported, again, page("e"))
+    assert run(script, lambda txn: txn.keys()) == "e"
+    scan = script.requests[3]
+    assert (scan.freshness.at, scan.limit, scan.keys_only) == (9, 2, True)
 
 
 def test_scan_reads_only_one_key_more_than_a_write_can_check():

@@ -42,6 +42,8 @@ class Method:
     is_stream: bool = False
     field: str = ""
     """The name of its requests and answers in a call of `REQUESTS`. Empty: it is always a call."""
+    new_call: str = ""
+    """If nodes of 0.11.0 lack it: the field of the `Invalid` error that the request then gets."""
 
 
 GET = Method("/quorate.v1.Kv/Get", kv_pb2.GetResponse, field="get")
@@ -49,6 +51,7 @@ BATCH_GET = Method("/quorate.v1.Kv/BatchGet", kv_pb2.BatchGetResponse, field="ba
 WRITE = Method("/quorate.v1.Kv/Write", kv_pb2.WriteResponse, field="write")
 DELETE_RANGE = Method("/quorate.v1.Kv/DeleteRange", kv_pb2.DeleteRangeResponse)
 SCAN = Method("/quorate.v1.Kv/Scan", kv_pb2.ScanResponse, is_stream=True)
+CHECK_RANGES = Method("/quorate.v1.Kv/CheckRanges", kv_pb2.CheckRangesResponse, new_call="check_ranges")
 WATCH = Method("/quorate.v1.Kv/Watch", kv_pb2.WatchResponse, is_stream=True)
 FOLLOW = Method("/quorate.v1.Kv/Follow", kv_pb2.FollowResponse)
 KEY_HISTORY = Method("/quorate.v1.Kv/KeyHistory", kv_pb2.KeyHistoryResponse)

@@ -101,6 +101,10 @@ def other_cluster_at(address: str) -> Failure:
     return Failure("UNAVAILABLE", f"{address}: a node of another cluster responds there", RETRY_SOON)
 
 
+def unsupported(address: str, call: str) -> Failure:
+    return Failure("INVALID", f"{address} does not support {call}; upgrade all nodes", subject=call)
+
+
 def cluster_replaced(address: str) -> Failure:
     """A loss of history."""
     message = f"{address} belongs to another cluster now, as after a restore"

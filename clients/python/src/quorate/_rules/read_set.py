@@ -56,11 +56,23 @@ class Span:
             parts.append(Span(max(self.start, other.end), self.end))
         return [part for part in parts if not part.is_empty]
 
+    def within(self, other: "Span") -> "Span":
+        ends = (end for end in (self.end, other.end) if end is not None)
+        return Span(max(self.start, other.start), min(ends, default=None))
+
 
 def span_of(keys: KeyRange) -> Span:
     if keys.end and keys.end < keys.start:
         raise arguments.invalid("range", "the end is before the start")
     return Span(keys.start, keys.end or None)
+
+
+@dataclass(frozen=True)
+class Part:
+    """What a scan has read at one timestamp of its shard."""
+
+    span: Span
+    as_of: int
 
 
 class ReadSet:
@@ -72,6 +84,13 @@ class ReadSet:
         """The keys that a get has asked for or a scan has found."""
         self.ranges: list[Span] = []
         """What scans have covered, in order. No two of them touch."""
+        self.requested: list[Span] = []
+        """The same without the limits of the scans."""
+        self._asked: list[bytes] = []
+        """The keys whose results come from gets."""
+        self._parts: list[Part] = []
+        self._last_scan_at = -1
+        """`snapshots` at the end of the last scan that no other read has overlapped."""
         self.snapshots = 0
         """The number of consistent snapshots that were read."""
         self.newest = 0
@@ -92,6 +111,20 @@ class ReadSet:
     def single_keys(self) -> list[bytes]:
         """Those of them that no scan has covered."""
         return [key for key in self.named_keys() if not self._is_covered(key)]
+
+    def asked_keys(self) -> list[bytes]:
+        """Those of them whose results come from gets."""
+        with self._mutex:
+            return sorted(self._asked)
+
+    def parts_to_check(self) -> list[Part]:
+        """What must be unchanged after a second read of `asked_keys` has found the same versions.
+
+        If the last read was a page, all else must have been current at its moment, and it needs no check.
+        But an absent key can have existed at that moment without a trace in a second read.
+        """
+        is_moment = self._last_scan_at == self.snapshots and all(map(self.get, self._asked))
+        return self._parts[:-1] if is_moment else self._parts
 
     def subject_of(self, key: bytes) -> Subject:
         """The first key of a queue differs from run to run, so a range stands for its keys."""
@@ -121,6 +154,7 @@ class ReadSet:
         with self._mutex:
             if not self.has(key):
                 self._entries[key] = entry
+                self._asked.append(key)
 
     def add_range(self, span: Span, entries: list[Entry]) -> None:
         """Adds all keys of a range. Fails, and adds nothing, if no write could check them."""
@@ -137,16 +171,26 @@ class ReadSet:
             self._entries.update(new)
             self.ranges = ranges
 
+    def add_parts(self, requested: Span, parts: list[Part], pages: int, snapshots_before: int) -> None:
+        """Notes how `add_range` got its keys: in so many pages, which began after `snapshots_before`."""
+        with self._mutex:
+            self.requested = _merged([*self.requested, requested])
+            self._parts += [part for part in parts if not part.span.is_empty]
+            self._last_scan_at = snapshots_before + pages
+
     def conditions(self) -> list[ops.Condition]:
         """The versions detect changes and deletions, and the ranges detect additions."""
         versions = [ops.has_version(key, _version(self.get(key))) for key in self.named_keys()]
         return versions + [ops.no_other_keys(start=span.start, end=span.end) for span in self.ranges]
 
-    def first_outdated(self, current: list[Entry]) -> bytes | None:
+    def first_outdated(self, compared: list[bytes], current: list[Entry]) -> bytes | None:
         """A key that differs from what was read. `current` has all keys that a second read has found."""
         versions = {entry.key: entry.version for entry in current}
-        keys = [*self.named_keys(), *versions]
+        keys = [*compared, *versions]
         return next((key for key in keys if _version(self.get(key)) != versions.get(key, 0)), None)
+
+    def range_with(self, part: Part) -> Span:
+        return next(span for span in self.ranges if part.span.start in span)
 
     def _is_covered(self, key: bytes) -> bool:
         return any(key in span for span in self.ranges)

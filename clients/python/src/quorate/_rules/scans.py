@@ -47,8 +47,8 @@ class Scan:
         self.is_complete = self._left == 0
         self.is_unordered = False
         """Whether a page has come from a hash keyspace."""
-        self.timestamps: list[int] = []
-        """Those of the snapshots from which the last call of `next_page` has read."""
+        self.pages: list[ScanResponse] = []
+        """The responses to the last call of `next_page`."""
 
     def next_page(self) -> Steps[list[Entry]]:
         """The next keys. A page can be empty although the scan is not complete."""
@@ -58,7 +58,7 @@ class Scan:
         pages = yield from self._keys.sender.read(
             SCAN, request, self._keys.deadline(), self._pin, self._keys.lane
         )
-        self.timestamps = [page.as_of for page in pages]
+        self.pages = pages
         for page in pages:
             self._keys.observe(page.answered, page.as_of)
             self._continue_after(page)

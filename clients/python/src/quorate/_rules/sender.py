@@ -14,7 +14,7 @@ from google.protobuf.empty_pb2 import Empty
 from quorate._rules import retries
 from quorate._rules.conflict_lines import ConflictLines
 from quorate._rules.effects import HEALTH, SERVING, STATUS, Call, Environment, Method, Sleep, Steps, Wait
-from quorate._rules.failures import NO_TURN, Failure, other_cluster_at
+from quorate._rules.failures import NO_TURN, Failure, other_cluster_at, unsupported
 from quorate._rules.following import Follower
 from quorate._rules.ids import PendingWrite, RequestIds
 from quorate._rules.leaders import Leaders, Shortcut
@@ -489,5 +489,7 @@ class Sender:
 
         began = self.environment.now()
         outcome = yield Call(address, method, sent, timeout, is_apart)
+        if method.new_call and isinstance(outcome, Failure) and outcome.is_unimplemented:
+            outcome = unsupported(address, method.new_call)
         self.note(address, outcome, began)
         return outcome

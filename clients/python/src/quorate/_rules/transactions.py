@@ -2,7 +2,7 @@
 
 A transaction takes no locks. The versions that it has read, and the ranges that it has scanned, become the
 conditions of one write. If one of them is no longer current, the function runs again, when it has its
-turn in a line of `conflict_lines`.
+turn in a line of `conflict_lines`. A run without changes is confirmed with `range_checks` instead.
 """
 
 import math
@@ -14,14 +14,15 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from quorate import ops
-from quorate._rules import arguments, turns
+from quorate._rules import arguments, range_checks, turns
 from quorate._rules.bounds import Bounds
 from quorate._rules.conflict_lines import Subject
 from quorate._rules.effects import Invoke, Sleep, Steps, Wait
 from quorate._rules.ids import PendingWrite
 from quorate._rules.keys import LINEARIZABLE, Keys, ReadMode, read_mode
 from quorate._rules.locks import Lease
-from quorate._rules.read_set import ReadSet, Span, span_of
+from quorate._rules.range_checks import Grant
+from quorate._rules.read_set import Part, ReadSet, Span, span_of
 from quorate._rules.retries import doubled
 from quorate._rules.scans import Scan
 from quorate._rules.sender import Lane
@@ -35,7 +36,7 @@ from quorate.errors import (
     UnknownOutcome,
 )
 from quorate.types import Data, Entry, Time
-from quorate.v1.kv_pb2 import KeyRange
+from quorate.v1.kv_pb2 import KeyRange, ScanResponse
 
 PAUSE_FIRST = 0.005
 PAUSE_QUICK_MAX = 0.05
@@ -56,6 +57,8 @@ CONFLICTS_BEFORE_DELAY = 2
 DELAYED_KEYS_MAX = 1_000
 # After this time, the nodes have ended the delay by themselves.
 DELAY_END_MAX = 0.25
+# A reader of busy ranges gives up after so many runs that a delay could not protect: its fifth run.
+UNPROTECTED_RUNS_MAX = 3
 
 
 @dataclass(frozen=True)
@@ -79,6 +82,8 @@ class _Outdated:
     description: str
     subject: Subject | None = None
     """Names the line to join."""
+    is_busy_range: bool = False
+    """Whether the check of a range has failed, which a delay of that range can prevent."""
 
 
 @dataclass(frozen=True)
@@ -126,6 +131,8 @@ class Run:
         """A joined function has failed, and its changes could not be undone."""
         self._has_failed_read = False
         self._has_ended = False
+        self.is_read_only = False
+        """Whether it has ended without a write."""
 
     @property
     def has_scanned(self) -> bool:
@@ -133,6 +140,12 @@ class Run:
 
     def read_keys(self) -> list[bytes]:
         return self._read.named_keys()
+
+    def asked_keys(self) -> list[bytes]:
+        return self._read.asked_keys()
+
+    def requested_ranges(self) -> list[Span]:
+        return self._read.requested
 
     def contested(self) -> list[Subject]:
         """The keys and ranges that the function has read and changed."""
@@ -289,26 +302,47 @@ class Run:
         return sorted(self._changes, key=lambda key: (key != first, key))
 
     def _find_outdated(self) -> Steps[_Outdated | None]:
-        """Reads everything again. One consistent snapshot needs no check."""
+        """Checks that all reads were current together. One consistent snapshot needs no check."""
+        self.is_read_only = True
         if self._read.snapshots <= 1:
             return None
-        # A read of keys is atomic, but a scan reads each shard at another moment unless it has a timestamp.
-        mode = read_mode(at=self._read.newest) if self._read.ranges else LINEARIZABLE
-        return (yield from _find_change(self._keys, self._deadline, self._read, mode))
+
+        asked = self._read.asked_keys()
+        found = yield from self._in_time().get_many(asked)
+        if (key := self._read.first_outdated(asked, [entry for entry in found if entry])) is not None:
+            return _outdated_key(key, self._read)
+
+        try:
+            changed = yield from range_checks.find_changed(self._in_time(), self._read.parts_to_check())
+        except Invalid as error:
+            if not range_checks.is_unsupported(error):
+                raise
+            # One timestamp shows each write whole, but its order of writes depends on the clocks.
+            mode = read_mode(at=self._read.newest)
+            return (yield from _find_change(self._keys, self._deadline, self._read, mode))
+        if changed is None:
+            return None
+        return replace(_outdated_range(self._read.range_with(changed)), is_busy_range=True)
 
     def _read_range(self, gap: Span, limit: int, reverse: bool) -> Steps[None]:
         scan = Scan(
             self._in_time(), gap.message(), LINEARIZABLE, limit, reverse, keys_only=False, per_shard=True
         )
         entries: list[Entry] = []
+        pages: list[ScanResponse] = []
+        snapshots_before = self._read.snapshots
         while not scan.is_complete:
             entries += yield from scan.next_page()
             if scan.is_unordered:
                 advice = "read single keys, or use an ordered keyspace"
                 raise arguments.invalid("range", f"a transaction cannot scan a hash keyspace; {advice}")
-            for as_of in scan.timestamps:
-                self._read.add_snapshot(as_of)
-        self._read.add_range(gap if len(entries) < limit else gap.up_to(entries[-1].key, reverse), entries)
+            pages += scan.pages
+
+        covered = gap if len(entries) < limit else gap.up_to(entries[-1].key, reverse)
+        for page in pages:
+            self._read.add_snapshot(page.as_of)
+        self._read.add_range(covered, entries)
+        self._read.add_parts(gap, list(_parts_of(covered, pages)), len(pages), snapshots_before)
 
     @contextmanager
     def _reading(self) -> Iterator[None]:
@@ -373,20 +407,69 @@ def renew(keys: Keys, given: Data, ttl: Time | None, if_value: Data = arguments.
     return _Runs(keys, store_again, None).repeat()
 
 
+class _Delay:
+    """Makes the writes wait that have changed the reads of an earlier run, so that the next one succeeds."""
+
+    def __init__(self, keys: Keys, lost: Run | None) -> None:
+        self._lost = lost
+        self._spans = lost.requested_ranges() if lost and lost.is_read_only else []
+        self._delayed_keys: list[bytes] = []
+        self._id = 0
+        self.grant = Grant.UNKNOWN
+        is_needed = lost is not None and bool(self._spans or lost.read_keys())
+        self.keys = replace(keys, lane=Lane.DELAYING) if is_needed else keys
+        """For the requests of the run."""
+
+    def begin(self, deadline: float) -> Steps[None]:
+        if self._lost is None:
+            return
+        self._id = 1 + int(self.keys.sender.environment.jitter() * 2**53)
+        if self._spans:
+            keys = _in_time(self.keys, deadline)
+            self.grant = yield from range_checks.begin_delay(keys, self._spans, self._id)
+            self._spans = self._spans if self.grant is Grant.GRANTED else []
+
+        # A conflict names only one key, but all that the run has read may be hot.
+        read = self._lost.asked_keys() if self._spans else self._lost.read_keys()
+        self._delayed_keys = read[:DELAYED_KEYS_MAX]
+        if self._delayed_keys:
+            yield from _in_time(self.keys, deadline).set_delay(self._delayed_keys, self._id, is_on=True)
+
+    def end_ranges(self) -> Steps[None]:
+        spans, self._spans = self._spans, []
+        if spans:
+            yield from range_checks.end_delay(self.keys.with_timeout(DELAY_END_MAX), spans, self._id)
+
+    def end(self) -> Steps[None]:
+        yield from self.end_ranges()
+        if self._delayed_keys:
+            soon = self.keys.with_timeout(DELAY_END_MAX)
+            yield from soon.set_delay(self._delayed_keys, self._id, is_on=False)
+
+
 class _Losses:
     """The conflicts of one transaction."""
 
     def __init__(self) -> None:
         self.count = 0
-        self._keys: list[bytes] = []
+        self._last: Run | None = None
+        self._unprotected = 0
 
-    def note(self, run: Run) -> None:
-        """A conflict names only one key, but all that the run has read may be hot."""
+    def note(self, run: Run, outdated: _Outdated, grant: Grant, took: float) -> None:
+        """Raises `Conflict` if the run has only read, and further runs would have no better chance."""
         self.count += 1
-        self._keys = run.read_keys()[:DELAYED_KEYS_MAX]
+        self._last = run
+        is_too_slow = grant is Grant.GRANTED and took > DELAY_END_MAX
+        self._unprotected += outdated.is_busy_range and (is_too_slow or grant is Grant.DENIED)
+        if self._unprotected >= UNPROTECTED_RUNS_MAX:
+            raise Conflict(
+                f"other writes changed {outdated.description} during the last of {self.count} runs; to delay "
+                "them, a transaction needs the right to write it, and must take less than 250 ms; "
+                "read at one timestamp instead"
+            )
 
-    def keys_to_delay(self) -> list[bytes]:
-        return self._keys if self.count >= CONFLICTS_BEFORE_DELAY else []
+    def next_delay(self, keys: Keys) -> _Delay:
+        return _Delay(keys, self._last if self.count >= CONFLICTS_BEFORE_DELAY else None)
 
 
 class _Runs:
@@ -410,10 +493,9 @@ class _Runs:
         deadline, losses = self._keys.deadline(), _Losses()
         try:
             while True:
-                delayed = losses.keys_to_delay()
-                keys = replace(self._keys, lane=Lane.DELAYING) if delayed else self._keys
-                run = Run(keys, deadline, self._lease)
-                outcome, took = yield from self._run_with_delay(run, keys, deadline, delayed)
+                delay = losses.next_delay(self._keys)
+                run = Run(delay.keys, deadline, self._lease)
+                outcome, took = yield from self._run_with_delay(run, delay, deadline)
                 match outcome:
                     case _Commit() as commit:
                         self._applied = commit
@@ -421,16 +503,20 @@ class _Runs:
                     case Subject() as subject:
                         yield from self._wait_in_line(str(subject), deadline)
                     case _Outdated() as outdated:
-                        losses.note(run)
+                        losses.note(run, outdated, delay.grant, took)
                         yield from self._give_way(outdated, losses.count, took, run, deadline)
         finally:
             self._lines.leave(self._ticket)
 
-    def _run_once(self, run: Run, keys: Keys, deadline: float) -> Steps[_Commit | _Outdated | Subject]:
+    def _run_once(self, run: Run, delay: _Delay, deadline: float) -> Steps[_Commit | _Outdated | Subject]:
         """Returns a subject if the run has joined its line instead of committing."""
         outcome = yield from run.execute(self._function)
         if isinstance(outcome, _Outdated) or not outcome.operations:
             return outcome
+
+        # The commit would wait for this delay too.
+        yield from delay.end_ranges()
+        keys = delay.keys
         try:
             if subject := self._lines.begin_commit(self._ticket, run.contested()):
                 return subject
@@ -439,27 +525,18 @@ class _Runs:
             self._lines.end_commit(self._ticket)
 
     def _run_with_delay(
-        self, run: Run, keys: Keys, deadline: float, delayed: list[bytes]
+        self, run: Run, delay: _Delay, deadline: float
     ) -> Steps[tuple[_Commit | _Outdated | Subject, float]]:
-        """Delays the writes of these keys during a run. Also returns the time of the run."""
-        delay_id = 0
-        if delayed:
-            delay_id = 1 + int(keys.sender.environment.jitter() * 2**53)
-            yield from _in_time(keys, deadline).set_delay(delayed, delay_id, is_on=True)
-
-        def end_delay() -> Steps[None]:
-            if delayed:
-                soon = keys.until(self._now(), least=DELAY_END_MAX)
-                yield from soon.set_delay(delayed, delay_id, is_on=False)
-
+        """Also returns the time of the run."""
+        yield from delay.begin(deadline)
         began = self._now()
         try:
-            outcome = yield from self._run_once(run, keys, deadline)
+            outcome = yield from self._run_once(run, delay, deadline)
         except Exception:
-            yield from end_delay()
+            yield from delay.end()
             raise
         took = self._now() - began
-        yield from end_delay()
+        yield from delay.end()
         return outcome, took
 
     def _give_way(
@@ -473,7 +550,9 @@ class _Runs:
             yield from self._wait_in_line(outdated.description, deadline)
             return
         left = self._keys.sender.time_left(deadline)
-        pause = pause_after(runs, took, run.has_scanned, left, self._keys.sender.environment.jitter())
+        # Only a commit makes other writes to its ranges wait.
+        is_costly = run.has_scanned and not run.is_read_only
+        pause = pause_after(runs, took, is_costly, left, self._keys.sender.environment.jitter())
         if pause >= left:
             message = f"another write changed {outdated.description} during the last of {runs} runs"
             raise Conflict(f"{message}; nothing was changed, retry")
@@ -560,7 +639,7 @@ def _delete_ended(keys: Keys, counter: Entry | None) -> Steps[None]:
 
 def _find_change(keys: Keys, deadline: float, read: ReadSet, mode: ReadMode) -> Steps[_Outdated | None]:
     try:
-        key = read.first_outdated((yield from _read_again(keys, deadline, read, mode)))
+        key = read.first_outdated(read.named_keys(), (yield from _read_again(keys, deadline, read, mode)))
     except HistoryLost:
         # All shards were idle for so long that the next write has ended the history of that timestamp.
         return _Outdated("a shard")
@@ -587,10 +666,25 @@ def _read_again(keys: Keys, deadline: float, read: ReadSet, mode: ReadMode) -> S
     return current
 
 
+def _parts_of(covered: Span, pages: list[ScanResponse]) -> Iterator[Part]:
+    """Divides what a scan has covered among its pages."""
+    unread = covered
+    for page in pages:
+        rest = unread.within(span_of(page.resume)) if page.HasField("resume") else None
+        read = [unread] if rest is None or rest.is_empty else unread.without(rest)
+        yield from (Part(span, page.as_of) for span in read)
+        if rest is None or rest.is_empty:
+            return
+        unread = rest
+
+
 def _outdated_by(failed: ops.Condition, read: ReadSet) -> _Outdated:
     if failed.key:
         return _outdated_key(failed.key, read)
-    span = span_of(failed.no_other_keys)
+    return _outdated_range(span_of(failed.no_other_keys))
+
+
+def _outdated_range(span: Span) -> _Outdated:
     return _Outdated(str(span), Subject(span.start, is_range=True))
 
 
