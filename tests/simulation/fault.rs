@@ -239,7 +239,31 @@ impl Plan {
         let plan = if has_patient_clients(seed) { plan.with_unanswered_leader() } else { plan };
         let has_read_replicas = (seed + seed / MERGES).is_multiple_of(2);
         let plan = if has_read_replicas { plan.with_read_replicas(&mut randomness) } else { plan };
+        let has_skew = seed < FIRST_OF_BANK && seed % 3 == 1;
+        let plan = if has_skew { plan.with_skewed_clock(&mut randomness) } else { plan };
         plan.without_removed_nodes()
+    }
+
+    /// Puts one clock up to five seconds ahead or behind for a while, unless the plan sets clocks already.
+    fn with_skewed_clock(mut self, randomness: &mut Seeded) -> Plan {
+        if self
+            .faults
+            .iter()
+            .any(|fault| matches!(fault.what, What::ClockStep { .. } | What::ClockJump { .. }))
+        {
+            return self;
+        }
+
+        let pause = self.faults.iter().find(|fault| matches!(fault.what, What::PauseAll { .. }));
+        let last_ms = pause.or(self.faults.last()).map_or(0, |fault| fault.at_ms);
+        let by_ms = randomness.below(2 * CLOCK_ERROR_MS_MAX + 1) as i64 - CLOCK_ERROR_MS_MAX as i64;
+        let (node, for_ms) = (1 + randomness.below(self.nodes), 500 + randomness.below(3_000));
+        self.faults.push(Fault {
+            at_ms: randomness.below(last_ms + 1),
+            what: What::ClockJump { node, by_ms, for_ms },
+        });
+        self.faults.sort_by_key(|fault| fault.at_ms);
+        self
     }
 
     /// Drains the nodes that would be decommissioned before a pause of all nodes. Placement removes an empty decommissioned node

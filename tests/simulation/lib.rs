@@ -17,6 +17,7 @@ pub mod ledger;
 pub mod lists;
 pub mod locks;
 pub mod net;
+pub mod pointers;
 pub mod processors;
 pub mod promotion;
 pub mod reverts;

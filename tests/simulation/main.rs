@@ -23,7 +23,7 @@
 //! and `quorate::testkit::linear` afterwards. During the fault phase, all keys are also read at one timestamp after the
 //! other, as by a backup, and compared with the acknowledged writes. So are the changes that a watch of all keys returns.
 //! `claims` requires of every reader of changes that nothing is missing up to the timestamp that it reports.
-//! `bank`, `counters`, `crowds`, `locks`, `sales`, `slowness` and `weak_reads` check their own promises.
+//! `bank`, `counters`, `crowds`, `locks`, `pointers`, `sales`, `slowness` and `weak_reads` check their own promises.
 //!
 //! Simulated are time (tokio's paused clock, which advances when no task can run), random numbers
 //! (`env::rng`, and the generators of openraft and tokio use the seed), the network (`net`, which implements

@@ -56,6 +56,7 @@ use super::fault::{
 use super::large_writes::{KIB_APPLY_MS, LargeWrites};
 use super::locks::{self, Locks};
 use super::net::{CLIENTS, LinkState, Net};
+use super::pointers::{self, Pointers};
 use super::reverts::{self, Reverts};
 use super::sales::{self, Sales};
 use super::seats::{self, Seats};
@@ -244,6 +245,7 @@ impl Run {
         let (counters, crowds) = (Counters::start(&target), Crowds::start(&target));
         let (seats, reverts) = (Seats::start(&target), Reverts::start(&target));
         let sales = Sales::start(&target);
+        let pointers = Pointers::start(&target);
         let large_writes = LargeWrites::start(&target);
         // Their keyspace adds two shards, and nearly doubles the time of a run.
         if self.seed % 100 < 10 {
@@ -308,6 +310,7 @@ impl Run {
             .into_iter()
             .chain(large_writes.stop())
             .for_each(|violation| self.watch.report(violation));
+        pointers.stop().into_iter().for_each(|violation| self.watch.report(violation));
         self.cluster.lists.stop().into_iter().for_each(|violation| self.watch.report(violation));
         let history = mix.stop().await;
         let sums = bank.stop().await.into_iter();
@@ -319,6 +322,8 @@ impl Run {
         let copied = copies.iter_mut().filter_map(|copy| {
             copy.keys.remove(&locks::KEY);
             copy.keys.remove(&counters::KEY);
+            copy.keys.remove(&pointers::DATA);
+            copy.keys.remove(&pointers::POINTER);
             copy.keys.remove(&weak_reads::KEY);
             copy.keys.retain(|key, _| {
                 !slowness::is_of_probe(key) && !reverts::is_own(key) && in_etcd_keyspace(key).is_none()

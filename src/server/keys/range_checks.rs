@@ -73,6 +73,10 @@ pub(crate) async fn find_changed(
     ranges: &[ReadRange],
     context: Context<'_>,
 ) -> Result<Option<usize>> {
+    if is_injected("ranges-not-checked") {
+        return Ok(None);
+    }
+
     let has_majorities =
         || ranges.iter().try_for_each(|read| host.readiness.check_majority(&read.range.start));
     has_majorities()?;

@@ -19,6 +19,7 @@ mod overload;
 mod promises;
 mod ranges;
 mod read_replicas;
+mod readers;
 mod restored_disks;
 mod rush;
 mod silent_nodes;
