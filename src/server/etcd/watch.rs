@@ -37,6 +37,8 @@ pub(crate) enum StreamEnd {
     Closed,
     /// The client requires a leader, and there is none.
     NoLeader,
+    /// The cluster is closed for the promotion of its standby, which gets all further changes.
+    ClusterClosed,
     /// The keyspace was deleted.
     Deleted,
 }
@@ -99,7 +101,7 @@ impl WatchStream {
                     Err(Deleted) => Err(StreamEnd::Deleted),
                 },
                 _ = progress_ticks.tick() => self.report_progress().await,
-                _ = leader_ticks.tick(), if self.needs_leader => self.check_leader().await,
+                _ = leader_ticks.tick() => self.check_leader().await,
             };
             if let Err(end) = served {
                 return end;
@@ -140,6 +142,7 @@ impl WatchStream {
     }
 
     async fn create(&mut self, request: WatchCreateRequest) -> Result<(), StreamEnd> {
+        self.check_open().await?;
         let head = self.newest().await?;
         if self.watches.len() >= WATCHES_MAX {
             return self.send(not_created(head.revision, "too many watches in one stream")).await;
@@ -300,7 +303,18 @@ impl WatchStream {
         Ok(())
     }
 
+    async fn check_open(&mut self) -> Result<(), StreamEnd> {
+        if !self.api.host().is_ok_and(|host| host.cluster.closure.is_closed()) {
+            return Ok(());
+        }
+
+        // Some clients open the next stream at once, possibly at this node.
+        sleep(RETRY_PAUSE).await;
+        Err(if self.needs_leader { StreamEnd::NoLeader } else { StreamEnd::ClusterClosed })
+    }
+
     async fn check_leader(&mut self) -> Result<(), StreamEnd> {
+        self.check_open().await?;
         if !self.needs_leader {
             return Ok(());
         }

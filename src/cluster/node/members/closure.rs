@@ -67,6 +67,11 @@ impl ClosureMark {
         self.is_open.load(Ordering::SeqCst)
     }
 
+    /// Whether the cluster is known to be closed.
+    pub fn is_closed(&self) -> bool {
+        self.known.is_cancelled() && !self.is_open()
+    }
+
     /// Returns when the node knows whether the cluster is closed. Cancel-safe.
     pub async fn wait_until_known(&self) {
         self.known.cancelled().await;

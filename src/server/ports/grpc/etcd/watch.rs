@@ -29,6 +29,7 @@ use crate::ports::message_streams::respond;
 const RESPONSES_WAITING_MAX: usize = 4;
 /// With this header, a client wants the stream to end if the cluster has no leader.
 const NEEDS_LEADER_HEADER: &str = "hasleader";
+const CLUSTER_CLOSED: &str = "the cluster is closed for the promotion of its standby; use the standby";
 
 #[async_trait]
 impl Watch for EtcdService {
@@ -64,6 +65,8 @@ impl EtcdService {
         let serving = spawn(watches.run(requests));
         let last = stream::once(serving).filter_map(async |end| match end {
             Ok(StreamEnd::NoLeader) => Some(Err(no_leader())),
+            // After "no leader", Go clients would not continue at another endpoint by themselves.
+            Ok(StreamEnd::ClusterClosed) => Some(Err(Status::unavailable(CLUSTER_CLOSED))),
             Ok(StreamEnd::Deleted) => Some(Err(Status::not_found("the keyspace was deleted"))),
             Ok(StreamEnd::Closed) | Err(_) => None,
         });
