@@ -25,6 +25,9 @@ pub struct Progress {
     pub complete: Timestamp,
     /// Whether it can have some later writes too.
     pub has_later: bool,
+    /// The last timestamp of a shard of the source that was ahead of the others in the last round.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ahead: Option<Timestamp>,
     /// Number of rounds that have ended.
     pub rounds: u64,
     /// Number of times that changes were stored. Shows that a long round continues.
@@ -59,6 +62,11 @@ impl Progress {
         self.complete != Timestamp::ZERO && !self.has_later
     }
 
+    /// The highest timestamp that clients of the source can have seen, up to the last round.
+    pub fn newest(&self) -> Timestamp {
+        self.complete.max(self.ahead.unwrap_or_default())
+    }
+
     /// [`Progress::whole_at`], if it is at most this long before `now`.
     pub fn whole_within(&self, now: Timestamp, age_ms_max: u64) -> Option<Timestamp> {
         self.whole_at.filter(|at| *at <= now && now.wall_ms() - at.wall_ms() <= age_ms_max)
@@ -76,25 +84,58 @@ impl Progress {
 }
 
 /// Why a source is closed: the value of [`CLOSURE_SETTING`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Closure {
     /// The id of the standby that takes over.
     pub standby: String,
     /// Differs each time, so that a node cannot confirm an earlier closure after which it will open again.
     pub id: String,
-    /// Whether the standby is known to be promoted.
-    pub is_promoted: bool,
+    pub stage: ClosureStage,
+}
+
+/// How far the promotion is. The stage of a closure only rises.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ClosureStage {
+    /// No planned promotion has claimed the standby, so the source may be opened again.
+    Closed,
+    /// The standby has caught up after this closure, and may be promoted at any moment.
+    Promoting,
+    Promoted,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredClosure {
+    standby: String,
+    id: String,
+    #[serde(default)]
+    is_promoting: bool,
+    is_promoted: bool,
 }
 
 impl Closure {
     pub fn encode(&self) -> String {
-        serde_json::to_string(self).expect("it has only text and a flag")
+        let stored = StoredClosure {
+            standby: self.standby.clone(),
+            id: self.id.clone(),
+            is_promoting: self.stage == ClosureStage::Promoting,
+            is_promoted: self.stage == ClosureStage::Promoted,
+        };
+        serde_json::to_string(&stored).expect("it has only text and flags")
     }
 
     pub fn decode(stored: &str) -> Result<Closure> {
-        serde_json::from_str(stored).map_err(|error| {
+        let stored: StoredClosure = serde_json::from_str(stored).map_err(|error| {
             Error::invalid("standby", format!("the setting {CLOSURE_SETTING} is damaged: {error}"))
-        })
+        })?;
+
+        let stage = if stored.is_promoted {
+            ClosureStage::Promoted
+        } else if stored.is_promoting {
+            ClosureStage::Promoting
+        } else {
+            ClosureStage::Closed
+        };
+        Ok(Closure { standby: stored.standby, id: stored.id, stage })
     }
 }
 

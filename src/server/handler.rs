@@ -335,7 +335,13 @@ async fn serve_admin(host: &Host, request: AdminRequest, context: Context<'_>) -
             let shard = change_replicas(host, change, AdminRequest::remove_replica(name), context);
             Ok(AdminResponse::RemoveReplica(shard.await?))
         }
+        AdminRequest::ChangeClosure(change) => {
+            standby::change_closure(&host.cluster, change, context.until).await?;
+            Ok(AdminResponse::ChangeClosure)
+        }
         AdminRequest::Arrange(arrangement) if !context.is_forwarded => {
+            standby::check_arrangement(&host.cluster, &arrangement)?;
+
             // The search for keys in a keyspace needs no rights of the caller.
             let context = Context::of_node(&host.cluster.access, context.until);
             keyspace_driver::arrange(host, arrangement, context).await?;

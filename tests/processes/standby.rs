@@ -22,13 +22,16 @@ use quorate::types::request::{Condition, Operation, ReadKind};
 use quorate::types::standby::OWN_STATE;
 use quorate::types::{Key, KeyRange, Timestamp, Ttl, Value};
 use quorate::wire::proto::etcd::kv_client::KvClient;
-use quorate::wire::proto::etcd::{PutRequest, RangeRequest};
+use quorate::wire::proto::etcd::watch_client::WatchClient;
+use quorate::wire::proto::etcd::watch_request::RequestUnion;
+use quorate::wire::proto::etcd::{PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Child;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
+use tonic::{Code, Streaming};
 
 use crate::support::{self, READY, Rig, run, try_run, until};
 
@@ -193,6 +196,14 @@ async fn expect_no_etcd_leader(address: String) {
     assert_eq!([put.message(), get.message()], ["etcdserver: no leader"; 2]);
 }
 
+/// A watch that requires no leader, as by default in etcd's libraries.
+async fn etcd_watch(address: String) -> Streaming<WatchResponse> {
+    let mut client = WatchClient::connect(format!("http://{address}")).await.unwrap();
+    let create = RequestUnion::CreateRequest(WatchCreateRequest { key: "e".into(), ..Default::default() });
+    let request = WatchRequest { request_union: Some(create) };
+    client.watch(futures::stream::iter([request])).await.unwrap().into_inner()
+}
+
 async fn etcd_put(address: String, value: &'static str) -> i64 {
     let mut client = KvClient::connect(format!("http://{address}")).await.unwrap();
     let put = PutRequest { key: "e".into(), value: value.into(), ..Default::default() };
@@ -227,6 +238,7 @@ async fn a_planned_promotion_loses_nothing() {
     assert!(code == 1 && error.contains("the source still runs"), "{error}");
     let (code, error) = try_run(standby, "standby promote --planned").await.unwrap_err();
     assert!(code == 3 && error.contains("--close-source") && error.contains("--drill"), "{error}");
+    assert_eq!(try_run(standby, "standby promote --planned --force").await.unwrap_err().0, 3);
 
     signal(&paused, Signal::STOP);
     let mut second = pair.copy();
@@ -237,6 +249,8 @@ async fn a_planned_promotion_loses_nothing() {
     stop.store(true, Ordering::SeqCst);
     writer.await.unwrap();
     run(source, "put last write").await;
+    let mut watch = etcd_watch(pair.source.processes.etcd_address(0)).await;
+    assert!(watch.message().await.unwrap().unwrap().created);
     assert!(run(standby, &pair.switch("30s")).await.contains("it has all writes"));
     pair.assert_equal_at(OWN_STATE).await;
     assert!(timeout(READY, second.wait()).await.unwrap().unwrap().success());
@@ -255,6 +269,10 @@ async fn a_planned_promotion_loses_nothing() {
 
     join_all(["put late 1", "get last"].map(|words| expect_refusal(source, words, "it is closed"))).await;
     expect_no_etcd_leader(pair.source.processes.etcd_address(0)).await;
+    for mut watch in [watch, etcd_watch(pair.source.processes.etcd_address(0)).await] {
+        assert_eq!(timeout(READY, watch.message()).await.unwrap().unwrap_err().code(), Code::Unavailable);
+    }
+    assert!(run(standby, &pair.switch("30s")).await.contains("it has all writes"));
     assert!(run(source, "status --wait 60").await.contains("standby reopen"));
     support::doctor::wait_first(source, "", "cluster_closed", "has been promoted").await;
     let directory = tempfile::tempdir().unwrap();
@@ -338,6 +356,8 @@ async fn a_standby_takes_all_that_its_source_has_and_nothing_else() {
     let _second = pair.copy();
     pair.two_more_rounds().await;
     run(standby, "standby promote --planned --drill --wait 30s").await;
+    let (code, error) = try_run(standby, &pair.switch("30s")).await.unwrap_err();
+    assert!(code == 1 && error.contains("a drill") && error.contains("nothing was changed"), "{error}");
     run(source, "put still open").await;
     for (key, value) in [("kept", "1"), ("orders/lock", "held"), ("jobs/plain", "1")] {
         assert_eq!(run(standby, &format!("get {key}")).await, value);

@@ -161,6 +161,25 @@ async fn callers_keep_their_rights_after_a_promotion() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_planned_promotion_takes_the_last_change_of_users_along_and_ends_them_in_the_source() {
+    let mut site = source().await;
+    site.start("us1", "--tls-dir ./us/n1").await;
+    let _run = site.spawn(&documented("docs/standby.md"));
+    site.until("quorate standby status --tls-dir us/n1 | grep 'behind; users were last compared'").await;
+
+    let in_source = "--endpoints eu1:7400 --tls-dir certs/n1 --timeout 3s";
+    site.run(&format!("quorate user delete reader {in_source}")).await;
+    let source = "--source eu1:7400 --source-tls-dir certs/n1";
+    site.run(&format!(
+        "quorate standby promote --planned --close-source {source} --wait 30s --tls-dir us/n1"
+    ))
+    .await;
+
+    site.expect("quorate user list --tls-dir us/n1 | grep '^reader'", 1, "").await;
+    site.expect(&format!("quorate user delete shop {in_source}"), 2, "it is closed").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_standby_without_users_copies_only_while_it_refuses_strangers() {
     let mut site = source().await;
     site.start("us1", "--tls-dir ./us/n1").await;

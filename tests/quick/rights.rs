@@ -19,6 +19,7 @@ use quorate::types::read::KeyHistory;
 use quorate::types::request::{KeyCondition, Mutation, ReadKind, Requirement, Write, WriteKind};
 use quorate::types::rights::Rights;
 use quorate::types::shard::{Epoch, ShardDescriptor};
+use quorate::types::standby::ClosureChange;
 use quorate::types::{
     ClusterId, GroupId, Incarnation, Key, KeyRange, NodeId, ReplicaId, RequestId, ShardId, Timestamp,
 };
@@ -98,6 +99,11 @@ fn rows() -> Vec<(&'static str, Need, Request)> {
             "Administration/Defrag",
             OPERATE,
             admin(AdminRequest::Defrag(DefragRequest::new(NodeId(1), false, 0))),
+        ),
+        (
+            "Administration/ChangeClosure",
+            OPERATE,
+            admin(AdminRequest::ChangeClosure(ClosureChange { expected_changes: 0, closure: None })),
         ),
         ("Administration/ListKeyspaceUsage", VIEW, admin(AdminRequest::ListKeyspaceUsage)),
         ("Administration/CopyAccess", Need::Level(Level::Operate), admin(AdminRequest::CopyAccess)),

@@ -331,6 +331,7 @@ impl RecordingNode {
                 Response::Admin(AdminResponse::Explain(Box::new(admin::explained())))
             }
             Request::Admin(AdminRequest::Arrange(_)) => Response::Admin(AdminResponse::Arrange),
+            Request::Admin(AdminRequest::ChangeClosure(_)) => Response::Admin(AdminResponse::ChangeClosure),
             Request::Admin(AdminRequest::ListKeyspaces) => {
                 Response::Admin(AdminResponse::ListKeyspaces(admin::keyspaces()))
             }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use futures::StreamExt;
-use quorate::backup::beginning;
 use quorate::client::kv::WriteOptions;
 use quorate::client::{Sender, WatchOptions};
 use quorate::error::{Error, Result};
@@ -27,7 +26,6 @@ async fn promote_and_use(mut target: Target) -> Result<Option<String>> {
     // The clocks of the source can be far ahead.
     let clock_ms = target.admin.reach_timestamp(Key::new(), Timestamp::ZERO, None).await?.clock_ms;
     let earlier = Timestamp::from_wall(complete.wall_ms().min(clock_ms) - 1);
-    let _ = beginning::begin(&target.kv, &target.admin, &[KeyRange::ALL], complete).await?;
     promote(&mut target, false).await?;
 
     let put = |id| target.kv.put("promoted".into(), "1".into(), WriteOptions { id, deadline: None });

@@ -4234,6 +4234,22 @@ pub mod arrange_request {
         AcceptCertified(bool),
     }
 }
+/// Replaces the setting standby.closure, which Arrange cannot change.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeClosureRequest {
+    /// The expected cluster id, 16 bytes. A node of another cluster rejects the request. Default: not checked.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// The value of the setting standby.closure_changes that the caller has read together with the closure; 0 if it is not set.
+    #[prost(uint64, tag = "2")]
+    pub expected_changes: u64,
+    /// The new value, as `quorate standby promote` writes it. Default: the cluster is opened.
+    #[prost(string, optional, tag = "3")]
+    pub closure: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// The response to ChangeClosureRequest.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeClosureResponse {}
 /// Rights on a range of keys.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyGrant {
@@ -4954,6 +4970,32 @@ pub mod administration_client {
                 .insert(GrpcMethod::new("quorate.v1.Administration", "Arrange"));
             self.inner.unary(req, path, codec).await
         }
+        /// Closes the cluster for the promotion of its standby, records the progress of that, or opens the cluster. Changes nothing
+        /// if another change came first; the settings in Overview show the result. Needs the level OPERATE. Safe to retry.
+        pub async fn change_closure(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangeClosureRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeClosureResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Administration/ChangeClosure",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Administration", "ChangeClosure"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns all keyspaces.
         pub async fn list_keyspaces(
             &mut self,
@@ -5142,6 +5184,15 @@ pub mod administration_server {
             &self,
             request: tonic::Request<super::ArrangeRequest>,
         ) -> std::result::Result<tonic::Response<super::ArrangeResponse>, tonic::Status>;
+        /// Closes the cluster for the promotion of its standby, records the progress of that, or opens the cluster. Changes nothing
+        /// if another change came first; the settings in Overview show the result. Needs the level OPERATE. Safe to retry.
+        async fn change_closure(
+            &self,
+            request: tonic::Request<super::ChangeClosureRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeClosureResponse>,
+            tonic::Status,
+        >;
         /// Returns all keyspaces.
         async fn list_keyspaces(
             &self,
@@ -5386,6 +5437,51 @@ pub mod administration_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ArrangeSvc(inner);
+                        let codec = crate::wire::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Administration/ChangeClosure" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangeClosureSvc<T: Administration>(pub Arc<T>);
+                    impl<
+                        T: Administration,
+                    > tonic::server::UnaryService<super::ChangeClosureRequest>
+                    for ChangeClosureSvc<T> {
+                        type Response = super::ChangeClosureResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangeClosureRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Administration>::change_closure(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangeClosureSvc(inner);
                         let codec = crate::wire::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -260,6 +260,11 @@ impl Outgoing {
                 self.administration().arrange(self.wrap(request)).await?;
                 Ok(AdminResponse::Arrange)
             }
+            AdminRequest::ChangeClosure(change) => {
+                let request = admin::closure_change_out(change, self.cluster);
+                self.administration().change_closure(self.wrap(request)).await?;
+                Ok(AdminResponse::ChangeClosure)
+            }
             AdminRequest::ListKeyspaces => {
                 let request = self.wrap(admin::list_keyspaces_out(self.cluster));
                 let response = self.administration().list_keyspaces(request).await?;

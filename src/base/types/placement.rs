@@ -13,6 +13,7 @@ use crate::types::operator::Operator;
 use crate::types::report::ShardStep;
 use crate::types::rule::{Labels, Rule};
 use crate::types::shard::ShardDescriptor;
+use crate::types::standby::ClosureChange;
 use crate::types::timestamp::Timestamp;
 
 /// One change of placement's state. All commands can be repeated: a record that exists stays, an incarnation
@@ -86,6 +87,8 @@ pub enum PlacementCommand {
         /// The encoded table.
         table: Bytes,
     },
+    /// Closes or opens the source of a standby. A repeated one is answered with [`PlacementAnswer::Outdated`].
+    ChangeClosure(ClosureChange),
 }
 
 /// The result of a change.

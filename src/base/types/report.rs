@@ -40,7 +40,7 @@ pub struct NodeReport {
     /// The node's wall clock when it reported, in milliseconds since 1970; 0 if unknown, as in reports of
     /// earlier versions.
     pub clock_ms: u64,
-    /// What its program supports, such as [`CLOSURE_FEATURE_LEVEL`].
+    /// What its program supports, such as [`AFTER_0_11_FEATURE_LEVEL`].
     pub feature_level: u32,
     /// The number of the table of users and roles that it uses and has saved.
     pub access_number: u64,
@@ -56,8 +56,6 @@ pub const FEATURE_LEVEL_MIN: u32 = 10;
 pub const RELEASE_MIN: &str = "0.9.0";
 /// The first feature level whose nodes continue a scan at one moment in all shards.
 pub const SCAN_MOMENT_FEATURE_LEVEL: u32 = 11;
-/// The first feature level whose nodes can be closed for the promotion of a standby.
-pub const CLOSURE_FEATURE_LEVEL: u32 = 11;
 /// The first feature level at which a cluster with users refuses certificates without a user.
 pub const CLOSED_ACCESS_FEATURE_LEVEL: u32 = 11;
 /// The first feature level after that of 0.11.0. Calls and entries of the log that this release does not know need it.

@@ -19,6 +19,7 @@ use quorate_cluster::node::members::access::Subject;
 use crate::access::{audit, rights};
 use crate::etcd::EtcdApi;
 use crate::etcd::users::{Users, UsersChange, UsersError, concerns_callers, has_change};
+use crate::keys::standby::{self, Guarded};
 
 /// How long a call waits until all nodes use its change. Connected ones do within 2 s.
 const CONFIRMED_MAX: Duration = Duration::from_millis(2_500);
@@ -65,6 +66,9 @@ impl EtcdApi {
 
     /// Returns whether the change concerns callers.
     async fn store(&self, change: &UsersChange, until: Instant) -> Result<bool, UsersError> {
+        let left = until.saturating_duration_since(Instant::now());
+        let _admitted_write = standby::admit(self.host()?, Guarded::Copy, left).await?;
+
         let (mut users, mut number) = self.read_users(until).await?;
         loop {
             let (steps, next) = (users.steps(change)?, users.after(change, number + 1)?);

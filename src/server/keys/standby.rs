@@ -14,8 +14,12 @@ use quorate_api::standby_record::{Progress, is_write_of_run};
 use quorate_api::wire::request::{AdminRequest, Get, KeyRequest, KeyspaceRequest, Request};
 use quorate_base::types::keyspace::KeyspaceName;
 use quorate_base::types::overview::Arrangement;
+use quorate_base::types::placement::PlacementCommand;
+use quorate_base::types::report::AFTER_0_11_FEATURE_LEVEL;
 use quorate_base::types::request::{ReadKind, WriteKind};
-use quorate_base::types::standby::{OWN_STATE, PROGRESS_KEY, is_internal_key};
+use quorate_base::types::standby::{
+    CLOSURE_SETTING, ClosureChange, OWN_STATE, PROGRESS_KEY, is_internal_key,
+};
 use quorate_cluster::node::members::closure::AdmittedWrite;
 
 use crate::host::{ClusterView, Host};
@@ -28,7 +32,7 @@ pub(crate) enum Guarded {
     Write,
     /// A read that promises to include certain writes, which the other cluster may have acknowledged.
     FreshRead,
-    /// A write of `standby run`, or a change of keyspaces, which [`is_copied_keyspace`] checks.
+    /// A write of `standby run`, a change of users, or a change of keyspaces, which [`is_copied_keyspace`] checks.
     Copy,
     /// In a closed source, it would silently miss all further changes.
     Watch,
@@ -47,7 +51,9 @@ impl Guarded {
                 Guarded::of_keys(request)
             }
             Request::Admin(AdminRequest::Arrange(
-                Arrangement::CreateKeyspace(_) | Arrangement::DeleteKeyspace { .. },
+                Arrangement::CreateKeyspace(_)
+                | Arrangement::DeleteKeyspace { .. }
+                | Arrangement::ChangeAccess(_),
             )) => Some(Guarded::Copy),
             Request::Admin(_) | Request::Routing(_) | Request::Raft(..) | Request::Internal(_) => None,
         }
@@ -93,6 +99,30 @@ async fn check_role(host: &Host, request: Guarded, until: Instant) -> Result<()>
         Guarded::Write | Guarded::FreshRead => refuse_if_standby(host, until).await,
         Guarded::Copy | Guarded::Watch => Ok(()),
     }
+}
+
+/// Proposes a change of the closure. The caller reads the settings to learn whether it came first.
+pub(crate) async fn change_closure(
+    cluster: &ClusterView,
+    change: ClosureChange,
+    until: Instant,
+) -> Result<()> {
+    if !cluster.members.all_support(AFTER_0_11_FEATURE_LEVEL) {
+        return Err(Error::unavailable("the closure", "not all nodes are upgraded; nothing was changed"));
+    }
+    cluster.placement.propose_until(PlacementCommand::ChangeClosure(change), until).await.map(drop)
+}
+
+/// Refuses to overwrite the closure, which could open the source beside its promoted standby.
+pub(crate) fn check_arrangement(cluster: &ClusterView, arrangement: &Arrangement) -> Result<()> {
+    let is_closure = matches!(arrangement, Arrangement::SetSetting { name, .. } if name == CLOSURE_SETTING);
+    if is_closure && cluster.members.all_support(AFTER_0_11_FEATURE_LEVEL) {
+        let reason = format!(
+            "only `quorate standby promote` and `reopen` of the nodes' release change {CLOSURE_SETTING}"
+        );
+        return Err(Error::invalid("setting", reason));
+    }
+    Ok(())
 }
 
 /// Whether a write repeats what the source has accepted. Its keys need not fit the keyspaces that exist now.

@@ -14,6 +14,7 @@
 //! | [`users`] | copies users and roles, beside the rounds |
 //! | [`closing`] | closes the source before a planned promotion, and opens it again |
 //! | [`promote`] | ends the copying |
+//! | [`switch`] | closes the source and promotes the standby, so that no write is lost |
 //! | [`reading`] | selects the timestamp for backups and exports of the standby |
 
 pub mod source;
@@ -23,4 +24,5 @@ pub mod run;
 pub mod users;
 pub mod closing;
 pub mod promote;
+pub mod switch;
 pub mod reading;

@@ -8,8 +8,10 @@ use quorate_api::error::{Error, Result};
 use quorate_api::standby_record::Progress;
 use quorate_base::types::keyspace::{Keyspace, KeyspaceName};
 use quorate_base::types::overview::Arrangement;
-use quorate_base::types::{Key, Timestamp};
+use quorate_base::types::{Key, KeyRange, Timestamp};
+use quorate_client::Snapshots;
 
+use crate::backup::beginning::{Beginning, Moment};
 use crate::backup::etcd;
 use crate::standby::target::Target;
 
@@ -18,6 +20,14 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 const ROUNDS_TO_CATCH_UP: u64 = 2;
 /// Failed rounds in a row after which their steps are no progress: they may store the same changes for ever.
 const FAILURES_MAX: u32 = 2;
+
+/// The result of a promotion.
+pub struct Promoted {
+    pub progress: Progress,
+    /// The keyspaces of etcd clients that stay closed, see [`etcd::finish`].
+    pub closed: Vec<KeyspaceName>,
+    pub beginning: Beginning,
+}
 
 /// The progress of a standby, and its age by the clock of the standby.
 pub async fn status(target: &Target) -> Result<(Progress, Duration)> {
@@ -51,21 +61,20 @@ pub async fn catch_up(target: &Target, patience: Duration) -> Result<bool> {
     Ok(true)
 }
 
-/// Ends the copying, opens the keyspaces of etcd clients, and removes the keys of the standby. Can be repeated.
-/// Also returns the keyspaces that stay closed, see [`etcd::finish`].
-pub async fn promote(target: &mut Target, is_drill: bool) -> Result<(Progress, Vec<KeyspaceName>)> {
+/// Begins a new history, ends the copying, opens the keyspaces of etcd clients, and removes the keys of the standby. Can be
+/// repeated.
+pub async fn promote(target: &mut Target, is_drill: bool) -> Result<Promoted> {
+    let beginning = begin_history(target).await?;
     loop {
         let stored = target.stored().await?;
-        let progress = stored.progress.clone().ok_or_else(no_standby)?;
-        if progress.complete == Timestamp::ZERO {
-            return Err(Error::invalid("standby", "its first copy has not ended, so keys are missing"));
-        }
+        let progress = complete(stored.progress.clone())?;
         if progress.is_promoted
             || target.claim(&stored, Progress { is_promoted: true, is_drill, ..progress }).await?
         {
             break;
         }
     }
+
     let (progress, age) = status(target).await?;
     let mut closed = Vec::new();
     for (name, newest) in &progress.etcd {
@@ -78,7 +87,32 @@ pub async fn promote(target: &mut Target, is_drill: bool) -> Result<(Progress, V
         }
     }
     target.unmark(&progress).await?;
-    Ok((progress, closed))
+    Ok(Promoted { progress, closed, beginning })
+}
+
+/// Another promotion may end at any time, and its clients must keep their positions. So the moment is chosen before the last look
+/// at the standby.
+async fn begin_history(target: &Target) -> Result<Beginning> {
+    let progress = complete(target.stored().await?.progress)?;
+    if progress.is_promoted {
+        return Ok(Beginning::Recorded);
+    }
+
+    let snapshots = Snapshots::new(target.kv.clone(), target.admin.clone());
+    let moment = Moment::wait_for(&snapshots, &[KeyRange::ALL], progress.newest()).await?;
+    if complete(target.stored().await?.progress)?.is_promoted {
+        return Ok(Beginning::Recorded);
+    }
+    moment.begin(&snapshots, &[KeyRange::ALL]).await
+}
+
+/// Fails unless the standby has had all keys of its source.
+fn complete(progress: Option<Progress>) -> Result<Progress> {
+    let progress = progress.ok_or_else(no_standby)?;
+    if progress.complete == Timestamp::ZERO {
+        return Err(Error::invalid("standby", "its first copy has not ended, so keys are missing"));
+    }
+    Ok(progress)
 }
 
 fn no_standby() -> Error {

@@ -9,7 +9,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep};
 
 use quorate_api::error::Result;
-use quorate_api::standby_record::{Closure, Progress};
+use quorate_api::standby_record::{Closure, ClosureStage, Progress};
 use quorate_base::types::request::ReadKind;
 use quorate_base::types::standby::{CLOSURE_SETTING, PROGRESS_KEY, SOURCE_SETTING, is_marked};
 use quorate_base::types::{KeyRange, Timestamp};
@@ -41,11 +41,13 @@ pub async fn source_of(admin: &Admin) -> Option<String> {
     settings?.remove(SOURCE_SETTING)
 }
 
-/// Whether placement says soon that the cluster is closed, and that its standby has taken over. Needs the level `view`.
+/// Whether placement says soon that the cluster is closed, and that its standby takes over. Needs the level `view`.
 pub async fn is_replaced(admin: &Admin) -> bool {
     let stored =
         settings(admin, Some(QUESTION_WAIT)).await.ok().and_then(|mut all| all.remove(CLOSURE_SETTING));
-    stored.is_some_and(|stored| Closure::decode(&stored).is_ok_and(|closure| closure.is_promoted))
+    stored.is_some_and(|stored| {
+        Closure::decode(&stored).is_ok_and(|closure| closure.stage > ClosureStage::Closed)
+    })
 }
 
 /// Whether the cluster is a standby, as far as a caller that may read `range` can find that out soon.

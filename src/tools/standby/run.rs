@@ -199,6 +199,7 @@ impl Run {
         let is_deleted =
             |name: &_| keyspaces.iter().any(|known| known.retired && known.keyspace.name == *name);
         target.progress.etcd.retain(|name, _| !is_deleted(name));
+        target.progress.ahead = survey.ahead.iter().map(|shard| shard.last).max();
         target.end_round(survey.at, has_compared || !survey.ahead.is_empty()).await
     }
 }

@@ -72,6 +72,11 @@ impl Source {
         Ok(self.admin.copy_access(None).await?.table)
     }
 
+    /// The number of the last change of users and roles.
+    pub(crate) async fn users_change(&self) -> Result<u64> {
+        Ok(self.admin.access(None).await?.number)
+    }
+
     /// Selects the pace for reading the changes after a timestamp. All pages of a first copy are full.
     pub fn set_pace(&mut self, after: Timestamp) -> Result<()> {
         self.slowness = self.slowness.max(usize::from(after == Timestamp::ZERO));

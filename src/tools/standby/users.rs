@@ -27,6 +27,8 @@ pub struct UsersRecord {
     copied: Names,
     /// When the last successful comparison began, by the clock of the standby.
     pub compared_at: Option<Timestamp>,
+    /// The number of a change of users and roles in the source up to which that comparison has copied all.
+    source_change: Option<u64>,
 }
 
 impl UsersRecord {
@@ -42,10 +44,23 @@ impl UsersRecord {
     /// Like [`UsersRecord::read`], but if users are copied, waits a while for a comparison that begins after this call.
     pub async fn read_next(target: &Target) -> Result<UsersRecord> {
         let now = clock_of(target).await?;
+        UsersRecord::read_when(target, |record| record.compared_at.is_none_or(|at| at > now)).await
+    }
+
+    /// Waits a while until a change of the source has been copied, and returns whether it has.
+    pub async fn wait_for_change(target: &Target, change: u64) -> Result<bool> {
+        let has_change = |record: &UsersRecord| record.source_change >= Some(change);
+        // A promotion deletes the record.
+        let has_ended = |record: &UsersRecord| has_change(record) || record.compared_at.is_none();
+        Ok(has_change(&UsersRecord::read_when(target, has_ended).await?))
+    }
+
+    /// Returns the first record that is as wanted, or the last one after the time of two comparisons.
+    async fn read_when(target: &Target, is_wanted: impl Fn(&UsersRecord) -> bool) -> Result<UsersRecord> {
         let end = Instant::now() + 2 * COMPARISON_INTERVAL;
         loop {
             let record = UsersRecord::read(target).await?;
-            if record.compared_at.is_none_or(|at| at > now) || Instant::now() >= end {
+            if is_wanted(&record) || Instant::now() >= end {
                 return Ok(record);
             }
             sleep(POLL_INTERVAL).await;
@@ -74,6 +89,7 @@ impl UserCopier {
     /// Copies what has changed, and returns the differences that remain. Cancel-safe: the next call continues.
     pub async fn compare(&self) -> Result<Vec<String>> {
         let began = clock_of(&self.target).await?;
+        let source_change = Some(self.source.users_change().await?);
         let source = self.source.users().await?;
         self.check_recovery().await?;
 
@@ -91,7 +107,7 @@ impl UserCopier {
 
         driver::copy(&source, &self.target.admin, mode, async || self.check_owner().await.map(drop)).await?;
         let problems = outcome.problems();
-        self.save(&UsersRecord { copied: outcome.copied, compared_at: Some(began) }).await?;
+        self.save(&UsersRecord { copied: outcome.copied, compared_at: Some(began), source_change }).await?;
         Ok(problems)
     }
 

@@ -24,6 +24,7 @@ use quorate::types::report::{
 use quorate::types::request_sample::RequestSample;
 use quorate::types::rule::{Label, Rule};
 use quorate::types::shard::{Epoch, Replica, ShardDescriptor, Size};
+use quorate::types::standby::ClosureChange;
 use quorate::types::{Incarnation, Key, KeyRange, NodeId, ReplicaId, ShardId, Timestamp};
 use quorate::wire::request::{AdminRequest, InternalRequest, OverviewQuery, Request};
 
@@ -303,6 +304,7 @@ pub fn requests() -> Vec<Request> {
         Request::Admin(AdminRequest::Overview(OverviewQuery { shards: false })),
         Request::Admin(AdminRequest::StartOverview(NodeId(4))),
         Request::Admin(AdminRequest::Explain(ShardId(5))),
+        Request::Admin(AdminRequest::ChangeClosure(ClosureChange { expected_changes: 3, closure: None })),
         Request::Admin(AdminRequest::ListKeyspaces),
         Request::Admin(AdminRequest::ListKeyspaceUsage),
         Request::Admin(AdminRequest::ListAccess),

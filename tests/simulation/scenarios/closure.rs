@@ -14,6 +14,7 @@ use quorate::standby::promote;
 use quorate::standby::run::Run;
 use quorate::standby::source::Source;
 use quorate::standby::target::Target;
+use quorate::standby_record::{Closure, ClosureStage};
 use quorate::types::request::{Mutation, Write, WriteKind};
 use quorate::types::{ClusterId, Key, NodeId, RequestId};
 use quorate::wire::request::{Call, KeyRequest};
@@ -45,7 +46,7 @@ fn a_closure_waits_for_admitted_writes_and_the_standby_gets_them() {
         let admitted = tokio::spawn(put_once(cluster, NODES[1], "slow", &clock));
         sleep(Duration::from_millis(200)).await;
         NODES.into_iter().for_each(|node| cluster.slow_apply(node, 0));
-        closer.close(&closer.new_closure("standby".to_owned()), WAIT).await.unwrap();
+        close(&closer).await;
         assert!(admitted.is_finished(), "a node has confirmed the closure during a write");
         assert_eq!(admitted.await.unwrap(), Ok(()));
 
@@ -60,7 +61,7 @@ fn a_closure_waits_for_admitted_writes_and_the_standby_gets_them() {
 fn a_closure_covers_restarted_and_new_nodes_that_cannot_reach_placement() {
     simulated(async |cluster| {
         let (clock, closer) = started(cluster).await;
-        closer.close(&closer.new_closure("standby".to_owned()), WAIT).await.unwrap();
+        let closure = close(&closer).await;
         let (_, through) = cluster.open().pop().unwrap();
         let new = NodeId(through.placement.take_ids(1).await.unwrap());
         through.placement.propose(PlacementCommand::RecordMember(member(new))).await.unwrap();
@@ -79,7 +80,7 @@ fn a_closure_covers_restarted_and_new_nodes_that_cannot_reach_placement() {
         sleep(SETTLED).await;
         assert!(refusal(put_once(cluster, new, "a", &clock).await).contains("it is closed"));
 
-        closer.open().await.unwrap();
+        closer.open(&closure, ClosureStage::Closed).await.unwrap();
         Kv::new(client(&[new], cluster, &clock))
             .put("a".into(), "1".into(), WriteOptions::default())
             .await
@@ -105,6 +106,13 @@ async fn started(cluster: &Cluster) -> (Clock, Closer) {
     sleep(SETTLED).await;
     let closer = Closer::new(client(&NODES, cluster, &clock));
     (clock, closer)
+}
+
+async fn close(closer: &Closer) -> Closure {
+    let closure = closer.new_closure("standby".to_owned());
+    closer.replace(&closer.read().await.unwrap(), Some(&closure)).await.unwrap();
+    closer.wait_until_confirmed(&closure, WAIT).await.unwrap();
+    closure
 }
 
 /// Makes one long attempt at one node.

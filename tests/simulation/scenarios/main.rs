@@ -25,6 +25,7 @@ mod rush;
 mod silent_nodes;
 mod slow_readers;
 mod steps;
+mod switch;
 mod time_limits;
 mod unfit_leaders;
 mod wide;

@@ -15,9 +15,11 @@ use quorate_base::types::overview::{
 use quorate_base::types::report::{Load, NodeReport, ShardReport};
 use quorate_base::types::rule::{LABEL_CHARS_MAX, LABELS_MAX, Label, Labels, Rule};
 use quorate_base::types::shard::{Epoch, Size as ShardSize};
+use quorate_base::types::standby::ClosureChange;
 use quorate_base::types::{ClusterId, NodeId, ReplicaId, ShardId, Timestamp};
 
 use crate::error::{Error, Result};
+use crate::standby_record::Closure;
 use crate::wire::convert::access::{
     decode_access_name, decode_access_role, decode_user, encode_access_change,
 };
@@ -242,6 +244,19 @@ pub fn keyspaces_out(definitions: Vec<Definition>) -> v1::ListKeyspacesResponse 
 
 pub fn keyspaces_of(response: v1::ListKeyspacesResponse) -> Result<Vec<Definition>> {
     response.keyspaces.into_iter().map(decode_definition).collect()
+}
+
+pub fn closure_change_of(request: v1::ChangeClosureRequest) -> Result<ForCluster<ClosureChange>> {
+    // A value that no command can read would keep the cluster closed.
+    request.closure.as_deref().map(Closure::decode).transpose()?;
+
+    let change = ClosureChange { expected_changes: request.expected_changes, closure: request.closure };
+    Ok((change, decode_cluster_id(&request.cluster_id)?))
+}
+
+pub fn closure_change_out(change: ClosureChange, cluster: Option<ClusterId>) -> v1::ChangeClosureRequest {
+    let ClosureChange { expected_changes, closure } = change;
+    v1::ChangeClosureRequest { cluster_id: cluster_bytes(cluster), expected_changes, closure }
 }
 
 pub fn list_usage_of(request: v1::ListKeyspaceUsageRequest) -> Result<ForCluster<()>> {

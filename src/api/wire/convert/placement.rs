@@ -54,7 +54,8 @@ pub fn command_out(command: PlacementCommand) -> v1::ChangePlacementRequest {
         | PlacementCommand::EndOperator { .. }
         | PlacementCommand::CreateKeyspace(_)
         | PlacementCommand::RetireKeyspace { .. }
-        | PlacementCommand::SetAccess { .. }) => Command::Logged(value::encode(LOGGED_FORMAT, &other).into()),
+        | PlacementCommand::SetAccess { .. }
+        | PlacementCommand::ChangeClosure(_)) => Command::Logged(value::encode(LOGGED_FORMAT, &other).into()),
     };
     v1::ChangePlacementRequest { command: Some(command) }
 }
@@ -87,7 +88,8 @@ fn decode_logged_command(logged: &[u8]) -> Result<PlacementCommand> {
         | PlacementCommand::SetPaused(_)
         | PlacementCommand::RecordOperators(_)
         | PlacementCommand::EndOperator { .. }
-        | PlacementCommand::RetireKeyspace { .. }) => Ok(other),
+        | PlacementCommand::RetireKeyspace { .. }
+        | PlacementCommand::ChangeClosure(_)) => Ok(other),
     }
 }
 

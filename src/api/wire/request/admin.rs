@@ -10,6 +10,7 @@ use quorate_base::types::node::Member;
 use quorate_base::types::overview::{Arrangement, Explained, Overview};
 use quorate_base::types::recovery::{RecoveryReport, RecoveryRequest};
 use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::standby::ClosureChange;
 use quorate_base::types::{ClusterId, GroupId, Key, NodeId, ReplicaId, ShardId};
 
 use crate::wire::request::{ReplicaName, requests};
@@ -45,6 +46,8 @@ requests! {
     explain: Explain(shard: ShardId) -> explained: Box<Explained>;
     /// Changes rules, settings, keyspaces or the administrative state of a node.
     arrange: Arrange(arrangement: Arrangement);
+    /// Closes or opens the source of a standby, unless another change came first.
+    change_closure: ChangeClosure(change: ClosureChange);
     /// Returns all keyspaces by name, including deleted ones.
     list_keyspaces: ListKeyspaces -> keyspaces: Vec<Definition>;
     /// Returns the sizes and limits of all keyspaces that exist, by name.
@@ -76,6 +79,7 @@ impl AdminRequest {
             | AdminRequest::StartOverview(_)
             | AdminRequest::Explain(_)
             | AdminRequest::Arrange(_)
+            | AdminRequest::ChangeClosure(_)
             | AdminRequest::ListKeyspaces
             | AdminRequest::ListKeyspaceUsage
             | AdminRequest::ListAccess => Some(GroupId::Placement),
@@ -101,6 +105,7 @@ impl AdminRequest {
             AdminRequest::TransferLeader(_)
             | AdminRequest::Defrag(_)
             | AdminRequest::CopyAccess
+            | AdminRequest::ChangeClosure(_)
             | AdminRequest::SplitShard(_)
             | AdminRequest::AddReplica(_)
             | AdminRequest::RemoveReplica(_) => Level::Operate,

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use quorate_base::injected::is_injected;
 use quorate_base::types::Key;
 use quorate_base::types::access::StoredAccess;
 use quorate_base::types::keyspace::Definition;
@@ -24,6 +25,9 @@ use quorate_base::types::placement::{PlacementAnswer, PlacementCommand};
 use quorate_base::types::read_replicas::{self, ReadReplicas};
 use quorate_base::types::rule::Rule;
 use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::standby::{
+    CLOSURE_CHANGES_SETTING, CLOSURE_SETTING, ClosureChange, closure_changes,
+};
 
 use crate::placement::state::changes::Recorded;
 
@@ -116,13 +120,7 @@ impl PlacementState {
             }
             PlacementCommand::SetRule(rule) => self.set_rule(rule),
             PlacementCommand::DeleteRule { prefix } => self.delete_rule(&prefix),
-            PlacementCommand::SetSetting { name, value } => {
-                match value {
-                    Some(value) => self.settings.insert(name, value),
-                    None => self.settings.remove(&name),
-                };
-                PlacementAnswer::Recorded
-            }
+            PlacementCommand::SetSetting { name, value } => self.set_setting(name, value),
             PlacementCommand::SetPaused(paused) => {
                 self.paused = paused;
                 PlacementAnswer::Recorded
@@ -132,7 +130,26 @@ impl PlacementState {
             PlacementCommand::CreateKeyspace(keyspace) => self.create_keyspace(keyspace),
             PlacementCommand::RetireKeyspace { name } => self.retire_keyspace(name),
             PlacementCommand::SetAccess { expected, table } => self.set_access(expected, table),
+            PlacementCommand::ChangeClosure(change) => self.change_closure(change),
         }
+    }
+
+    fn set_setting(&mut self, name: String, value: Option<String>) -> PlacementAnswer {
+        match value {
+            Some(value) => self.settings.insert(name, value),
+            None => self.settings.remove(&name),
+        };
+        PlacementAnswer::Recorded
+    }
+
+    fn change_closure(&mut self, change: ClosureChange) -> PlacementAnswer {
+        let changes = closure_changes(&self.settings);
+        if changes != change.expected_changes && !is_injected("closure-overwritten") {
+            return PlacementAnswer::Outdated;
+        }
+
+        self.settings.insert(CLOSURE_CHANGES_SETTING.to_owned(), changes.wrapping_add(1).to_string());
+        self.set_setting(CLOSURE_SETTING.to_owned(), change.closure)
     }
 
     fn set_rule(&mut self, rule: Rule) -> PlacementAnswer {

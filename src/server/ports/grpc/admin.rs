@@ -69,6 +69,14 @@ impl Administration for AdminService {
         self.endpoint.serve(request, admin::arrangement_of, AdminRequest::arrange, write).await
     }
 
+    async fn change_closure(
+        &self,
+        request: Request<v1::ChangeClosureRequest>,
+    ) -> Result<Response<v1::ChangeClosureResponse>, Status> {
+        let write = |()| v1::ChangeClosureResponse {};
+        self.endpoint.serve(request, admin::closure_change_of, AdminRequest::change_closure, write).await
+    }
+
     async fn list_keyspaces(
         &self,
         request: Request<v1::ListKeyspacesRequest>,

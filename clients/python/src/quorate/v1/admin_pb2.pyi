@@ -400,6 +400,20 @@ class ArrangeRequest(_message.Message):
     accept_certified: bool
     def __init__(self, cluster_id: _Optional[bytes] = ..., set_duty: _Optional[_Union[SetDuty, _Mapping]] = ..., set_rule: _Optional[_Union[Rule, _Mapping]] = ..., delete_rule: _Optional[_Union[DeleteRule, _Mapping]] = ..., set_setting: _Optional[_Union[Setting, _Mapping]] = ..., set_paused: bool = ..., cancel_operator: _Optional[_Union[CancelOperator, _Mapping]] = ..., move_replica: _Optional[_Union[MoveReplica, _Mapping]] = ..., merge_shard: _Optional[_Union[MergeShard, _Mapping]] = ..., create_keyspace: _Optional[_Union[Keyspace, _Mapping]] = ..., delete_keyspace: _Optional[_Union[DeleteKeyspace, _Mapping]] = ..., remove_node: _Optional[_Union[RemoveNode, _Mapping]] = ..., put_user: _Optional[_Union[AccessUser, _Mapping]] = ..., delete_user: _Optional[_Union[DeleteUser, _Mapping]] = ..., put_role: _Optional[_Union[AccessRole, _Mapping]] = ..., delete_role: _Optional[_Union[DeleteRole, _Mapping]] = ..., accept_certified: bool = ...) -> None: ...
 
+class ChangeClosureRequest(_message.Message):
+    __slots__ = ("cluster_id", "expected_changes", "closure")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    EXPECTED_CHANGES_FIELD_NUMBER: _ClassVar[int]
+    CLOSURE_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: bytes
+    expected_changes: int
+    closure: str
+    def __init__(self, cluster_id: _Optional[bytes] = ..., expected_changes: _Optional[int] = ..., closure: _Optional[str] = ...) -> None: ...
+
+class ChangeClosureResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class KeyGrant(_message.Message):
     __slots__ = ("range", "read", "write")
     RANGE_FIELD_NUMBER: _ClassVar[int]

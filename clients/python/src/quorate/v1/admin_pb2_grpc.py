@@ -30,6 +30,11 @@ class AdministrationStub(object):
                 request_serializer=quorate_dot_v1_dot_admin__pb2.ArrangeRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_admin__pb2.ArrangeResponse.FromString,
                 )
+        self.ChangeClosure = channel.unary_unary(
+                '/quorate.v1.Administration/ChangeClosure',
+                request_serializer=quorate_dot_v1_dot_admin__pb2.ChangeClosureRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_admin__pb2.ChangeClosureResponse.FromString,
+                )
         self.ListKeyspaces = channel.unary_unary(
                 '/quorate.v1.Administration/ListKeyspaces',
                 request_serializer=quorate_dot_v1_dot_admin__pb2.ListKeyspacesRequest.SerializeToString,
@@ -83,6 +88,14 @@ class AdministrationServicer(object):
     def Arrange(self, request, context):
         """Changes rules, settings, keyspaces or the administrative state of a node. Returns when the change is
         committed; Overview shows its effects. Safe to retry.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ChangeClosure(self, request, context):
+        """Closes the cluster for the promotion of its standby, records the progress of that, or opens the cluster. Changes nothing
+        if another change came first; the settings in Overview show the result. Needs the level OPERATE. Safe to retry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -151,6 +164,11 @@ def add_AdministrationServicer_to_server(servicer, server):
                     servicer.Arrange,
                     request_deserializer=quorate_dot_v1_dot_admin__pb2.ArrangeRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_admin__pb2.ArrangeResponse.SerializeToString,
+            ),
+            'ChangeClosure': grpc.unary_unary_rpc_method_handler(
+                    servicer.ChangeClosure,
+                    request_deserializer=quorate_dot_v1_dot_admin__pb2.ChangeClosureRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_admin__pb2.ChangeClosureResponse.SerializeToString,
             ),
             'ListKeyspaces': grpc.unary_unary_rpc_method_handler(
                     servicer.ListKeyspaces,
@@ -241,6 +259,23 @@ class Administration(object):
         return grpc.experimental.unary_unary(request, target, '/quorate.v1.Administration/Arrange',
             quorate_dot_v1_dot_admin__pb2.ArrangeRequest.SerializeToString,
             quorate_dot_v1_dot_admin__pb2.ArrangeResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def ChangeClosure(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/quorate.v1.Administration/ChangeClosure',
+            quorate_dot_v1_dot_admin__pb2.ChangeClosureRequest.SerializeToString,
+            quorate_dot_v1_dot_admin__pb2.ChangeClosureResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
