@@ -481,7 +481,7 @@ async fn serve_internal(host: &Host, request: InternalRequest, until: Instant) -
             host.replicas.survivor.step(*step).await?;
             InternalResponse::RecoverNode
         }
-        InternalRequest::Clock => InternalResponse::Clock(host.clock.unchecked_ms(), host.clock.median_ms()),
+        InternalRequest::Clock => InternalResponse::Clock(host.clock.unchecked_us(), host.clock.median_ms()),
         InternalRequest::Fitness(route) => {
             let group = route.map(|route| host.replicas.registry.receiver(route)).transpose()?;
             InternalResponse::Fitness(host.cluster.fitness.own(group.as_ref()))

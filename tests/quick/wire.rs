@@ -499,7 +499,7 @@ impl RecordingNode {
                 }))
             }
             Request::Internal(InternalRequest::Clock) => {
-                Response::Internal(InternalResponse::Clock(7, Some(8)))
+                Response::Internal(InternalResponse::Clock(7_005, Some(8)))
             }
             Request::Internal(InternalRequest::QuietHeartbeats(heartbeats)) => {
                 let rejected = heartbeats.heartbeats.iter().skip(1).map(|heartbeat| heartbeat.route.to);

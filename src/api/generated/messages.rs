@@ -8225,6 +8225,9 @@ pub struct ReadClockResponse {
     /// The time of most clocks as the node has measured it, in milliseconds since 1970; 0 if it has not.
     #[prost(uint64, tag = "2")]
     pub median_ms: u64,
+    /// Microseconds after wall_ms; below 1,000.
+    #[prost(uint32, tag = "3")]
+    pub fraction_us: u32,
 }
 /// Asks how well a node could lead.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

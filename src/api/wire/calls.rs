@@ -443,8 +443,9 @@ impl Outgoing {
             }
             InternalRequest::Clock => {
                 let response = self.transport().read_clock(self.wrap(v1::ReadClockRequest {})).await?;
-                let v1::ReadClockResponse { wall_ms, median_ms } = response.into_inner();
-                Ok(InternalResponse::Clock(wall_ms, (median_ms != 0).then_some(median_ms)))
+                let v1::ReadClockResponse { wall_ms, median_ms, fraction_us } = response.into_inner();
+                let wall_us = wall_ms.saturating_mul(1_000).saturating_add(fraction_us.into());
+                Ok(InternalResponse::Clock(wall_us, (median_ms != 0).then_some(median_ms)))
             }
             InternalRequest::LedShards(keys) => {
                 let request = self.wrap(v1::FindLedShardsRequest { keys });

@@ -50,16 +50,19 @@ impl Clock {
 
     /// Milliseconds since the Unix epoch; 0 if the clock shows an earlier time.
     pub fn wall_ms(&self) -> u64 {
+        self.wall_us() / 1_000
+    }
+
+    /// The same in microseconds.
+    pub fn wall_us(&self) -> u64 {
+        let offset_us = |offset_ms: &AtomicI64| offset_ms.load(Ordering::Relaxed).saturating_mul(1_000);
         match &*self.source {
-            Source::System { offset_ms } => {
-                system_ms().saturating_add_signed(offset_ms.load(Ordering::Relaxed))
-            }
-            Source::Manual { now_ms } => now_ms.load(Ordering::Relaxed),
+            Source::System { offset_ms } => (system_ns() / 1_000).saturating_add_signed(offset_us(offset_ms)),
+            Source::Manual { now_ms } => now_ms.load(Ordering::Relaxed).saturating_mul(1_000),
             Source::Virtual { began, epoch_ms, drift_ppm, offset_ms } => {
-                let passed = i64::try_from(began.elapsed().as_millis()).unwrap_or(i64::MAX);
-                let gained = passed.saturating_mul(*drift_ppm) / 1_000_000;
-                let moved = passed + gained + offset_ms.load(Ordering::Relaxed);
-                epoch_ms.saturating_add_signed(moved)
+                let passed_us = i64::try_from(began.elapsed().as_micros()).unwrap_or(i64::MAX);
+                let gained_us = passed_us.saturating_mul(*drift_ppm) / 1_000_000;
+                (epoch_ms * 1_000).saturating_add_signed(passed_us + gained_us + offset_us(offset_ms))
             }
         }
     }
@@ -89,10 +92,6 @@ impl Clock {
             }
         }
     }
-}
-
-fn system_ms() -> u64 {
-    system_ns() / 1_000_000
 }
 
 /// Nanoseconds since 1970, for traces, which other programs compare with their own times.

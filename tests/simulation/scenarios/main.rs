@@ -7,6 +7,7 @@ use quorate_simulation as simulation;
 mod beginning;
 mod borders;
 mod calm;
+mod clocks;
 mod closure;
 mod contention;
 mod etcd_leases;

@@ -66,8 +66,8 @@ requests! {
     /// Performs a step of a recovery on the receiving node.
     recover_node: RecoverNode(step: Box<RecoveryStep>);
     /// Returns the time on the wall clock of the receiving node, and the median of all clocks if that node has measured it.
-    /// Both are in milliseconds since 1970.
-    clock: Clock -> wall_ms: u64, median_ms: Option<u64>;
+    /// Both count from 1970.
+    clock: Clock -> wall_us: u64, median_ms: Option<u64>;
     /// Returns how well the receiving node could lead, with this replica if one is named.
     fitness: Fitness(route: Option<Route>) -> fitness: Fitness;
     /// Returns those of the shards with these keys that the receiving node leads with a majority.

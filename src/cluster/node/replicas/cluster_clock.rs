@@ -1,8 +1,9 @@
-//! The wall time of a node, checked against the clocks of the other nodes.
+//! The wall time of a node, corrected by the clocks of the other nodes.
 //!
 //! Timestamps of a shard never fall. So one entry with a timestamp that is an hour ahead would keep the shard ahead of all
-//! others for hours, and writes to several shards would fail. Therefore each node measures the median of all clocks from
-//! time to time, and continues it with its monotonic clock. While its wall clock is far from that time, it uses that time.
+//! others for hours, and writes to several shards would fail. A few milliseconds are enough to let a read at one timestamp
+//! show a write without an earlier one. Therefore each node measures the median of all clocks from time to time
+//! (`middle_clock.rs`), and continues it with its monotonic clock. A step of its wall clock changes only the next median.
 //! Nodes that may have only read replicas take the time too, but their clocks do not count: they can outnumber the others.
 //!
 //! The nodes cannot tell a jump of most clocks from a pause of all machines, so they follow it. A node that is left
@@ -15,7 +16,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -24,26 +25,32 @@ use quorate_base::env::clock::Clock;
 use quorate_base::env::files::Files;
 use quorate_base::env::tasks::{TaskResult, offload};
 use quorate_base::hlc::{Now, OBSERVE_AHEAD_MS_MAX};
+use quorate_base::injected::is_injected;
 use quorate_base::types::NodeId;
 
 use crate::node::members::member_list::Nodes;
 use crate::node::members::saved_list::SavedList;
 use crate::node::replicas::clock_error::ClockError;
+use crate::node::replicas::middle_clock::{Bounds, Origin, Reading, middle};
 
 const FILE: &str = "clock-error";
-/// How far the wall clock may be from the median. Any two nodes then accept each other's timestamps.
+/// A wall clock that is further from the median is wrong. Two clocks that are not accept each other's timestamps.
 const TOLERANCE_MS: u64 = OBSERVE_AHEAD_MS_MAX / 2;
-/// Time between two measurements while the wall clock is right.
-const INTERVAL: Duration = Duration::from_secs(10);
-/// The same while it is wrong, or no other node has answered.
+/// Time between two measurements for each node that is asked, so that a larger cluster costs no more questions.
+const INTERVAL_PER_NODE: Duration = Duration::from_secs(1);
+const INTERVAL_MAX: Duration = Duration::from_secs(10);
+/// Time between two measurements while the wall clock is wrong or moves, or no other node has answered.
 const DOUBT_INTERVAL: Duration = Duration::from_millis(500);
+/// A wall clock that has moved by more has been set.
+const STEP_US_MIN: u64 = 1_000;
+/// Questions to each node in one measurement. The quickest counts.
+const QUESTIONS: usize = 3;
 /// A later answer says too little about the time.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
+/// How long a new leader waits for further nodes once a majority agrees with its clock. Its shard has no writes meanwhile.
+const LEADER_WAIT_MAX: Duration = Duration::from_millis(50);
 /// No other node has answered yet.
 const UNKNOWN: Origin = Origin::MIN;
-
-/// What a clock would have shown when this node started, in milliseconds. It changes only if that clock jumps or drifts.
-type Origin = i64;
 
 /// The clock for timestamps. Clones share it.
 #[derive(Clone)]
@@ -59,14 +66,6 @@ struct Inner {
     /// The own clock at that measurement.
     measured_own: AtomicI64,
     saved_error: SavedList,
-}
-
-/// The answer of another node.
-#[derive(Debug, Clone, Copy)]
-struct Reading {
-    clock: Origin,
-    /// The median that it has measured.
-    median: Option<Origin>,
 }
 
 impl ClusterClock {
@@ -87,19 +86,20 @@ impl ClusterClock {
     pub async fn restore(&self) {
         let corrected_ms = self.saved_error().await.and_then(|error| error.corrected_ms(self.unchecked_ms()));
         if let Some(corrected_ms) = corrected_ms {
-            self.set_median(self.origin(corrected_ms));
+            self.set_median(self.origin(corrected_ms.saturating_mul(1_000)));
         }
     }
 
     /// Milliseconds since the Unix epoch.
     pub fn wall_ms(&self) -> u64 {
-        let own_ms = self.unchecked_ms();
-        self.correction(own_ms).unwrap_or(own_ms)
+        let median_ms =
+            self.median_ms().filter(|_| !is_injected("small-clock-error-kept") || self.is_wrong());
+        median_ms.unwrap_or_else(|| self.unchecked_ms())
     }
 
     /// The time for a hybrid logical clock.
     pub fn now(&self) -> Now {
-        Now { wall_ms: self.wall_ms(), uptime_ms: self.uptime_ms() }
+        Now { wall_ms: self.wall_ms(), uptime_ms: self.uptime_us() / 1_000 }
     }
 
     /// The time on the clock of this machine, which may be wrong.
@@ -107,16 +107,28 @@ impl ClusterClock {
         self.0.own.wall_ms()
     }
 
+    /// The same in microseconds.
+    pub fn unchecked_us(&self) -> u64 {
+        self.0.own.wall_us()
+    }
+
     /// The time of most clocks, if it is known.
     pub fn median_ms(&self) -> Option<u64> {
-        Some(self.uptime_ms().saturating_add_signed(self.median()?))
+        let median = self.median()?;
+        Some(self.uptime_us().saturating_add_signed(median) / 1_000)
     }
 
     /// Asks these nodes, unless the clock has been measured. A node can start with a wrong clock, so it calls this before
     /// it assigns timestamps. Cancel-safe.
     pub async fn maybe_measure(&self, nodes: Vec<NodeId>) {
-        if self.median().is_none() {
-            self.measure(nodes).await;
+        if self.median().is_some() {
+            return;
+        }
+
+        let measured = self.measure(&nodes, LEADER_WAIT_MAX).await;
+        // A measurement of all nodes may have ended meanwhile.
+        if let Some(bounds) = measured.filter(|_| self.median().is_none()) {
+            self.correct(bounds);
         }
     }
 
@@ -125,13 +137,16 @@ impl ClusterClock {
         let measuring = async {
             let (mut was_wrong, mut saved) = (false, self.saved_error().await);
             loop {
-                if self.measure(nodes()).await || !self.is_wrong() {
+                let nodes = nodes();
+                if self.follow(&nodes).await || !self.is_wrong() {
                     self.maybe_save_error(&mut saved).await;
                 }
                 was_wrong = self.log_change(was_wrong);
-                let due = Instant::now() + INTERVAL;
+
+                let asked = nodes.len().saturating_sub(1) as u32;
+                let due = Instant::now() + INTERVAL_MAX.min(INTERVAL_PER_NODE * asked);
                 sleep(DOUBT_INTERVAL).await;
-                while Instant::now() < due && self.median().is_some() && !was_wrong && !self.is_wrong() {
+                while Instant::now() < due && !was_wrong && !self.is_in_doubt() {
                     sleep(DOUBT_INTERVAL).await;
                 }
             }
@@ -165,7 +180,7 @@ impl ClusterClock {
         let own_ms = self.unchecked_ms();
         let now = self.correction(own_ms).map(|median_ms| ClockError { own_ms, median_ms });
         let is_current = match (*saved, now) {
-            (Some(saved), Some(_)) => saved.own_ms.abs_diff(own_ms) < INTERVAL.as_millis() as u64,
+            (Some(saved), Some(_)) => saved.own_ms.abs_diff(own_ms) < INTERVAL_MAX.as_millis() as u64,
             (saved, now) => saved == now,
         };
         if is_current {
@@ -177,39 +192,90 @@ impl ClusterClock {
         }
     }
 
-    /// Returns whether another node has answered. The own clock counts only if this node is among `nodes`.
-    async fn measure(&self, mut nodes: Vec<NodeId>) -> bool {
-        let (majority, counts) = (nodes.len() / 2 + 1, nodes.contains(&self.0.me));
-        nodes.retain(|node| *node != self.0.me);
-        let jump_ms = self.origin(self.unchecked_ms()).abs_diff(self.0.measured_own.load(Ordering::Relaxed));
-        if nodes.is_empty() && (jump_ms > TOLERANCE_MS || !self.is_wrong()) {
+    /// Takes the time of these nodes. Returns whether another one has answered.
+    async fn follow(&self, nodes: &[NodeId]) -> bool {
+        let is_alone = nodes.iter().all(|node| *node == self.0.me);
+        if is_alone && (self.step_us() > TOLERANCE_MS * 1_000 || !self.is_wrong()) {
             self.0.median.store(UNKNOWN, Ordering::Relaxed);
         }
-        let mut answers: FuturesUnordered<_> = nodes.iter().map(|node| self.ask(*node)).collect();
-        let mut others = Vec::new();
-        // Slow nodes need not be awaited once a majority agrees with the own clock.
-        while agreeing(self.origin(self.unchecked_ms()), &others) + usize::from(counts) < majority
+
+        let measured = self.measure(nodes, ANSWER_MAX).await;
+        measured.inspect(|bounds| self.correct(*bounds)).is_some()
+    }
+
+    /// The bounds of the median; `None` if no other node has answered. The own clock counts only if this node is among
+    /// `nodes`. Once a majority agrees with the own clock, the others have `wait_max` more.
+    async fn measure(&self, nodes: &[NodeId], wait_max: Duration) -> Option<Bounds> {
+        let counts = nodes.contains(&self.0.me);
+        let others = nodes.iter().filter(|node| **node != self.0.me);
+        let mut answers: FuturesUnordered<_> = others.map(|node| self.ask(*node)).collect();
+
+        let mut readings = Vec::new();
+        while self.agreeing(&readings) + usize::from(counts) <= nodes.len() / 2
             && let Some(answer) = answers.next().await
         {
-            others.extend(answer);
+            readings.extend(answer);
         }
-        let measured = median(counts.then(|| self.origin(self.unchecked_ms())), &others, self.median());
-        measured.inspect(|median| self.set_median(*median)).is_some()
+        let until = Instant::now() + wait_max;
+        while let Ok(Some(answer)) = timeout_at(until, answers.next()).await {
+            readings.extend(answer);
+        }
+
+        if counts && !readings.is_empty() {
+            readings.push(Reading { clock: self.own_bounds(), corrected: self.median() });
+        }
+        middle(&readings)
+    }
+
+    /// How many of these clocks are close to the own one.
+    fn agreeing(&self, readings: &[Reading]) -> usize {
+        let own = self.own_origin();
+        readings.iter().filter(|other| other.clock.distance_us(own) <= TOLERANCE_MS * 1_000).count()
+    }
+
+    fn correct(&self, bounds: Bounds) {
+        let so_far = self.median().unwrap_or_else(|| self.own_origin());
+        self.set_median(bounds.nearest(so_far));
     }
 
     fn set_median(&self, median: Origin) {
-        self.0.measured_own.store(self.origin(self.unchecked_ms()), Ordering::Relaxed);
+        self.0.measured_own.store(self.own_origin(), Ordering::Relaxed);
         self.0.median.store(median, Ordering::Relaxed);
     }
 
+    /// The quickest of several answers.
     async fn ask(&self, node: NodeId) -> Option<Reading> {
-        let (asked, request) = (Instant::now(), InternalRequest::clock());
-        let call = Call { request, deadline: ANSWER_MAX, forwarded: true, cluster: None };
-        let (wall_ms, median_ms) =
+        let enough = Instant::now() + ANSWER_MAX / 4;
+        let mut readings = Vec::new();
+        while readings.len() < QUESTIONS
+            && Instant::now() < enough
+            && let Some(reading) = self.ask_once(node).await
+        {
+            readings.push(reading);
+        }
+        readings.into_iter().min_by_key(|reading| reading.clock.width_us())
+    }
+
+    async fn ask_once(&self, node: NodeId) -> Option<Reading> {
+        let asked_us = self.uptime_us();
+        let call =
+            Call { request: InternalRequest::clock(), deadline: ANSWER_MAX, forwarded: true, cluster: None };
+        let (wall_us, median_ms) =
             timeout(ANSWER_MAX, self.0.channel.node(node).ask(call)).await.ok()?.ok()?;
+
+        let clock = self.bounds(wall_us, asked_us);
+        let corrected = median_ms.map(|ms| self.origin(ms.saturating_mul(1_000)));
         // This process may have been paused after the answer had arrived.
-        (asked.elapsed() <= ANSWER_MAX)
-            .then(|| Reading { clock: self.origin(wall_ms), median: median_ms.map(|ms| self.origin(ms)) })
+        (Duration::from_micros(clock.width_us()) <= ANSWER_MAX).then_some(Reading { clock, corrected })
+    }
+
+    fn is_in_doubt(&self) -> bool {
+        self.median().is_none() || self.is_wrong() || self.step_us() > STEP_US_MIN
+    }
+
+    /// How far the wall clock has moved against the monotonic one since the last measurement.
+    fn step_us(&self) -> u64 {
+        self.own_origin().abs_diff(self.0.measured_own.load(Ordering::Relaxed))
     }
 
     fn is_wrong(&self) -> bool {
@@ -226,66 +292,30 @@ impl ClusterClock {
         Some(self.0.median.load(Ordering::Relaxed)).filter(|median| *median != UNKNOWN)
     }
 
-    fn origin(&self, wall_ms: u64) -> Origin {
-        Origin::try_from(wall_ms).unwrap_or(Origin::MAX).saturating_sub_unsigned(self.uptime_ms())
+    fn own_origin(&self) -> Origin {
+        self.origin(self.unchecked_us())
     }
 
-    fn uptime_ms(&self) -> u64 {
-        self.0.started.elapsed().as_millis() as u64
+    /// The thread can be interrupted between its looks at the two clocks.
+    fn own_bounds(&self) -> Bounds {
+        let asked_us = self.uptime_us();
+        self.bounds(self.unchecked_us(), asked_us)
+    }
+
+    /// For a clock that has shown `wall_us` between the uptime `asked_us` and now.
+    fn bounds(&self, wall_us: u64, asked_us: u64) -> Bounds {
+        Bounds { earliest: self.origin(wall_us), latest: origin_at(wall_us, asked_us) }
+    }
+
+    fn origin(&self, wall_us: u64) -> Origin {
+        origin_at(wall_us, self.uptime_us())
+    }
+
+    fn uptime_us(&self) -> u64 {
+        self.0.started.elapsed().as_micros() as u64
     }
 }
 
-/// How many other clocks are close to the own one.
-fn agreeing(own: Origin, others: &[Reading]) -> usize {
-    others.iter().filter(|other| other.clock.abs_diff(own) <= TOLERANCE_MS).count()
-}
-
-/// The median of all clocks; `None` if no other one is known. Between two middle ones, the median `before` decides, so the
-/// clock that has not jumped wins. After a start, the median of another node does. Without any, the lower clock wins: a
-/// timestamp that is too low does no lasting harm.
-fn median(own: Option<Origin>, others: &[Reading], before: Option<Origin>) -> Option<Origin> {
-    if others.is_empty() {
-        return None;
-    }
-    let before = before.or_else(|| others.iter().find_map(|other| other.median));
-    let mut clocks: Vec<Origin> = others.iter().map(|other| other.clock).chain(own).collect();
-    clocks.sort_unstable();
-    let (lower, upper) = (clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
-    let is_upper_closer = before.is_some_and(|before| before.abs_diff(upper) < before.abs_diff(lower));
-    Some(if is_upper_closer { upper } else { lower })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const HOUR: Origin = 3_600_000;
-
-    fn median(own: Origin, clocks: Vec<Origin>, before: Option<Origin>) -> Option<Origin> {
-        let others: Vec<Reading> = clocks.into_iter().map(|clock| Reading { clock, median: None }).collect();
-        super::median(Some(own), &others, before)
-    }
-
-    #[test]
-    fn a_node_that_starts_beside_one_other_takes_the_clock_that_the_other_knows_to_be_right() {
-        for wrong in [HOUR, -HOUR] {
-            assert_eq!(super::median(Some(0), &[Reading { clock: wrong, median: Some(1) }], None), Some(0));
-            assert_eq!(super::median(Some(wrong), &[Reading { clock: 0, median: Some(1) }], None), Some(0));
-        }
-    }
-
-    #[test]
-    fn one_wrong_clock_does_not_move_the_median_but_most_clocks_do() {
-        for wrong in [HOUR, -HOUR] {
-            assert_eq!(median(wrong, vec![0, 0], None), Some(0));
-            assert_eq!(median(0, vec![wrong, 0], None), Some(0));
-            // The third node is down.
-            assert_eq!(median(wrong, vec![1], Some(0)), Some(1));
-            assert_eq!(median(1, vec![wrong], Some(0)), Some(1));
-            // All machines were suspended.
-            assert_eq!(median(wrong, vec![wrong], Some(0)), Some(wrong));
-        }
-        assert_eq!(median(HOUR, vec![0], None), Some(0));
-        assert_eq!(median(HOUR, Vec::new(), Some(0)), None);
-    }
+fn origin_at(wall_us: u64, uptime_us: u64) -> Origin {
+    Origin::try_from(wall_us).unwrap_or(Origin::MAX).saturating_sub_unsigned(uptime_us)
 }

@@ -2,7 +2,7 @@
 //!
 //! | file | purpose |
 //! |---|---|
-//! | `clock_error.rs`, `cluster_clock.rs` | the time for timestamps, checked against the clocks of other nodes |
+//! | `clock_error.rs`, `middle_clock.rs`, `cluster_clock.rs` | the time for timestamps, corrected by the clocks of other nodes |
 //! | `batcher.rs`, `pending.rs` | decides when a log entry is due and what it holds; waiting writes and their answers |
 //! | `large_queue.rs`, `large_window.rs`, `large_work.rs` | lets large writes and steps wait before the log |
 //! | `proposer.rs`, `barrier.rs` | assigns timestamps and proposes log entries; shares quorum round trips among reads |
@@ -26,6 +26,7 @@
 
 pub mod read_error;
 mod clock_error;
+mod middle_clock;
 pub mod cluster_clock;
 pub mod barrier;
 mod batcher;

@@ -293,8 +293,9 @@ impl Transport for TransportService {
         &self,
         request: Request<v1::ReadClockRequest>,
     ) -> Result<Response<v1::ReadClockResponse>, Status> {
-        let write = |(wall_ms, median_ms): (u64, Option<u64>)| v1::ReadClockResponse {
-            wall_ms,
+        let write = |(wall_us, median_ms): (u64, Option<u64>)| v1::ReadClockResponse {
+            wall_ms: wall_us / 1_000,
+            fraction_us: (wall_us % 1_000) as u32,
             median_ms: median_ms.unwrap_or(0),
         };
         self.serve(request, |_| Ok(()), |()| InternalRequest::clock(), write).await
