@@ -181,12 +181,20 @@ pub struct Kv {
     session: Option<Arc<AtomicU64>>,
     lines: Arc<Lines>,
     scans_per_shard: bool,
+    scans_skip_etcd: bool,
 }
 
 impl Kv {
     /// Uses the given sender.
     pub fn new(sender: Arc<Sender>) -> Kv {
-        Kv { sender, keyspace: None, session: None, lines: Arc::default(), scans_per_shard: false }
+        Kv {
+            sender,
+            keyspace: None,
+            session: None,
+            lines: Arc::default(),
+            scans_per_shard: false,
+            scans_skip_etcd: false,
+        }
     }
 
     /// Reads and writes the keys of a keyspace. Requests fail with [`Error::NoKeyspace`] if it does not
@@ -205,6 +213,12 @@ impl Kv {
     /// single shard must be read within the history.
     pub fn per_shard(&self) -> Kv {
         Kv { scans_per_shard: true, ..self.clone() }
+    }
+
+    /// A client whose scans leave out the internal keys of etcd clients. For the commands. Any release can change it.
+    #[doc(hidden)]
+    pub fn skipping_etcd(&self) -> Kv {
+        Kv { scans_skip_etcd: true, ..self.clone() }
     }
 
     /// A client whose time limits begin again after each [`Error::Overloaded`] of a node, for some minutes. For the commands that
@@ -616,6 +630,7 @@ impl Kv {
             read: ReadKind::Follower,
             snapshot: None,
             moment: ScanMoment::PerShard,
+            skips_etcd: false,
         };
         Ok(self.sender.ask(address, KeyRequest::scan(scan), deadline).await?.as_of)
     }

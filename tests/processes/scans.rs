@@ -135,7 +135,8 @@ async fn one_page_has_one_moment_and_needs_no_log_entry() {
     }
 
     // An entry in one of the shards would raise the timestamp of the next scan.
-    let moment = async || ordered.scan(accounts(1_000, false)).try_next().await.unwrap().unwrap().as_of;
+    let moment =
+        async || ordered.scan(accounts(1_000, false)).try_next().await.unwrap().unwrap().answered.as_of;
     until("two scans of idle shards have the same timestamp", async || moment().await == moment().await)
         .await;
 }

@@ -876,6 +876,7 @@ impl ShardScript {
             read: ReadKind::Linearizable,
             snapshot: None,
             moment: ScanMoment::PerShard,
+            skips_etcd: false,
         };
         for word in &words[1..] {
             match word.split_once('=') {

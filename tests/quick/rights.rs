@@ -175,6 +175,7 @@ fn scan(range: KeyRange) -> KeyRequest {
         read: ReadKind::Linearizable,
         snapshot: None,
         moment: ScanMoment::PerShard,
+        skips_etcd: false,
     })
 }
 

@@ -889,6 +889,7 @@ fn one_of_each_request() -> Vec<Request> {
         read: ReadKind::Follower,
         snapshot: Some(ConsistentSnapshot { as_of: Timestamp(44), border: Some(Bytes::from_static(b"m")) }),
         moment: ScanMoment::PerShard,
+        skips_etcd: false,
     };
     let write = |kind| Request::Keys(KeyRequest::Write(Write { id: given_id(), kind }));
     let form = FormRequest {

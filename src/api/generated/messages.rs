@@ -41,8 +41,8 @@ pub struct Answered {
     /// The current timestamp of the replica. It is higher than every version in the response.
     #[prost(fixed64, tag = "4")]
     pub timestamp: u64,
-    /// The timestamp of the last write that the replica had applied. The answer has all writes up to it. For a session,
-    /// send the highest as_of of all answers as Freshness.after.
+    /// The timestamp of the last write that the replica had applied. The answer has all writes up to it, except for a scan
+    /// of several shards: see ScanResponse.as_of. For a session, send the highest Answered.as_of of all answers as Freshness.after.
     #[prost(fixed64, tag = "5")]
     pub as_of: u64,
     /// The request id of the write. If the request had none, the id that the receiving node created. Empty for
@@ -549,6 +549,9 @@ pub struct ScanRequest {
     /// Whether all shards are read at one moment. Default: see SCAN_MOMENT_UNSPECIFIED.
     #[prost(enumeration = "ScanMoment", tag = "19")]
     pub moment: i32,
+    /// Leaves out the internal keys of etcd clients, which begin with a zero byte and "etcd/". Default: false.
+    #[prost(bool, tag = "20")]
+    pub skip_etcd: bool,
 }
 /// One page of a scan.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -560,7 +563,8 @@ pub struct ScanResponse {
     /// error.
     #[prost(message, optional, tag = "2")]
     pub resume: ::core::option::Option<KeyRange>,
-    /// The timestamp at which this page was read. All pages of one consistent snapshot have the same timestamp.
+    /// The page has all writes up to this timestamp, so a watch can continue after it. All pages of one consistent snapshot have
+    /// the same timestamp. The only page of a scan over several shards can also have later writes, up to Answered.as_of.
     #[prost(fixed64, tag = "3")]
     pub as_of: u64,
     /// The replica that answered.
@@ -957,7 +961,8 @@ pub enum ScanMoment {
     /// The default: SCAN_MOMENT_ONE, or SCAN_MOMENT_PER_SHARD if one_cut is set.
     Unspecified = 0,
     /// All shards at one moment, also in the calls that continue the scan. If the first page does not end the range, all shards of
-    /// the range are asked before it is returned. The scan must end within the history (10 minutes by default).
+    /// the range are asked before it is returned. One that does not answer fails the scan only when the scan reaches it. The scan must
+    /// end within the history (10 minutes by default).
     One = 1,
     /// The same for a scan that is not continued once it has reached its limit of keys. It is cheaper, since a limit of up to 1,000
     /// keys spares the shards beyond them. A call that continues it nevertheless can read another moment.

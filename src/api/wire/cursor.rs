@@ -67,33 +67,29 @@ impl Cursor {
         self
     }
 
-    /// The timestamp of the snapshot that it continues; 0 without one.
-    pub fn snapshot_timestamp(&self) -> u64 {
-        self.last.resume_as_of
-    }
-
-    /// The same position, in the snapshot of all shards at this timestamp.
-    pub fn with_as_of(mut self, as_of: u64) -> Cursor {
-        self.last.resume_as_of = as_of;
-        self
-    }
-
-    /// The request that continues here.
+    /// The request for everything from here on, also in the next part. `parts` are in the order of the scan.
     pub fn request(&self, parts: &[KeyRange], scan: v1::ScanRequest) -> v1::ScanRequest {
-        let v1::ScanResponse { resume, resume_as_of: as_of, resume_key, resume_border: border, .. } =
+        let unread = &parts[usize::from(self.part)..];
+        let rest = self.rest().map_or_else(|| unread[0].clone(), |(rest, _)| rest);
+        let range = unread[1..].iter().fold(rest, |range, part| range.hull(part));
+
+        let v1::ScanResponse { resume_as_of: as_of, resume_key, resume_border: border, .. } =
             self.last.clone();
-        let range = resume.or_else(|| Some(range_message(&parts[usize::from(self.part)])));
-        v1::ScanRequest { range, as_of, resume_key, border, ..scan }
+        v1::ScanRequest { range: Some(range_message(&range)), as_of, resume_key, border, ..scan }
     }
 
     /// The position after the last page of a request; `None` at the end.
-    pub fn after(&self, parts: &[KeyRange], page: v1::ScanResponse) -> Option<Cursor> {
+    pub fn after(parts: &[KeyRange], page: v1::ScanResponse) -> Option<Cursor> {
         let last = v1::ScanResponse { items: Vec::new(), answered: None, as_of: 0, ..page };
-        match last.resume {
-            Some(_) => Some(Cursor { part: self.part, last }),
-            None => (usize::from(self.part) + 1 < parts.len())
-                .then(|| Cursor { part: self.part + 1, ..Cursor::default() }),
+        let mut cursor = Cursor { part: 0, last };
+        let (rest, _) = cursor.rest()?;
+
+        if parts.len() > 1 {
+            let (part, range) = (0..).zip(parts).find(|(_, range)| range.overlaps(&rest))?;
+            cursor.part = part;
+            cursor.last.resume = Some(range_message(&range.intersect(&rest)));
         }
+        Some(cursor)
     }
 }
 

@@ -83,6 +83,13 @@ impl KeyRange {
         KeyRange { start, end: end.clone() }
     }
 
+    /// The keys in both ranges and between them.
+    pub fn hull(&self, other: &KeyRange) -> KeyRange {
+        let start = self.start.clone().min(other.start.clone());
+        let end = if end_at_most(&self.end, &other.end) { &other.end } else { &self.end };
+        KeyRange { start, end: end.clone() }
+    }
+
     /// The parts of the range before and behind `other`, without empty ones.
     pub fn without(&self, other: &KeyRange) -> Vec<KeyRange> {
         let before = KeyRange { start: Key::new(), end: Some(other.start.clone()) };

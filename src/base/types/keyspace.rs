@@ -156,13 +156,14 @@ pub fn in_etcd_keyspace(stored: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((&named[..end], &named[end + 1..]))
 }
 
+/// The stored keys of all keyspaces for clients of etcd.
+pub fn etcd_range() -> KeyRange {
+    KeyRange::of_prefix(ETCD_PREFIX)
+}
+
 /// The parts of a range of stored keys in which no keyspace for clients of etcd has keys.
 pub fn outside_etcd(range: &KeyRange) -> Vec<KeyRange> {
-    let etcd = KeyRange::of_prefix(ETCD_PREFIX);
-    let before = KeyRange { start: Key::new(), end: Some(etcd.start) };
-    let behind = KeyRange { start: etcd.end.expect("the prefix has bytes below 255"), end: None };
-    let parts = [before, behind].map(|part| part.intersect(range));
-    parts.into_iter().filter(|part| !part.is_empty()).collect()
+    range.without(&etcd_range())
 }
 
 /// A keyspace as placement stores it.

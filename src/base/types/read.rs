@@ -25,6 +25,8 @@ pub struct Scan {
     pub snapshot: Option<ConsistentSnapshot>,
     /// Only the node that a client has asked looks at it.
     pub moment: ScanMoment,
+    /// Leaves out the internal keys of etcd clients.
+    pub skips_etcd: bool,
 }
 
 /// At which moments a linearizable scan reads its shards.

@@ -65,19 +65,29 @@ impl Kv {
     /// once, even if shards are split meanwhile. After an error the stream ends, and all keys before it have been returned. In a
     /// hash keyspace, keys are returned bucket by bucket ([`Page::unordered`]).
     pub fn scan(&self, scan: ScanOptions) -> BoxStream<'static, Result<Page>> {
-        self.scan_from(scan, None, None)
+        self.scan_from(scan, None, None, None)
     }
 
     /// Like [`Kv::scan`], but reads all shards at the timestamp `at`. Their last timestamps must have reached
     /// it: [`Snapshots`](crate::Snapshots) ensures that.
     pub fn scan_at(&self, scan: ScanOptions, at: Timestamp) -> BoxStream<'static, Result<Page>> {
-        self.scan_from(scan, Some(at), None)
+        self.scan_from(scan, Some(at), Some(ConsistentSnapshot::at(at)), None)
     }
 
     /// Like [`Kv::scan`], from the position of a [`Cursor`] in a hash keyspace. For the commands. Any release can change it.
     #[doc(hidden)]
     pub fn scan_resuming(&self, scan: ScanOptions, resume: Option<Key>) -> BoxStream<'static, Result<Page>> {
-        self.scan_from(scan, None, resume)
+        self.scan_from(scan, None, None, resume)
+    }
+
+    /// Like [`Kv::scan`], in the snapshot of an earlier page of the same range. For the commands. Any release can change it.
+    #[doc(hidden)]
+    pub fn scan_continuing(
+        &self,
+        scan: ScanOptions,
+        snapshot: Option<ConsistentSnapshot>,
+    ) -> BoxStream<'static, Result<Page>> {
+        self.scan_from(scan, None, snapshot, None)
     }
 
     /// Reads [`ScanOptions::limit`] keys, or 100, from the start of the range or from the cursor of the page before.
@@ -115,6 +125,7 @@ impl Kv {
         &self,
         scan: ScanOptions,
         at: Option<Timestamp>,
+        snapshot: Option<ConsistentSnapshot>,
         resume: Option<Key>,
     ) -> BoxStream<'static, Result<Page>> {
         let state = Some(ScanState {
@@ -122,7 +133,7 @@ impl Kv {
             keys_left: scan.limit,
             range: scan.range.clone(),
             at,
-            snapshot: at.map(ConsistentSnapshot::at),
+            snapshot,
             resume,
             scan,
         });
@@ -173,10 +184,11 @@ impl ScanState {
             read: self.kv.read_kind(self.scan.options.read),
             snapshot: self.snapshot.take(),
             moment: self.moment(),
+            skips_etcd: self.kv.scans_skip_etcd,
         };
-        let request = KeyRequest::scan(scan).within(self.kv.keyspace_position(self.resume.take()));
-        let page = self.kv.sender.send(request, self.scan.options.deadline).await?;
-        self.kv.observe_answer(page.as_of);
+        let request = KeyRequest::scan(scan.clone()).within(self.kv.keyspace_position(self.resume.take()));
+        let page = self.kv.sender.send(request, self.scan.options.deadline).await?.maybe_skip_etcd(&scan);
+        self.kv.observe_answer(page.answered.as_of.max(page.as_of));
 
         // A snapshot of all shards has no border: each shard had reached its timestamp before any merge.
         self.snapshot = self.at.map(ConsistentSnapshot::at).or(page.rest_snapshot.clone());

@@ -182,6 +182,7 @@ impl Reader {
             read: ReadKind::Linearizable,
             snapshot: snapshot.as_ref().map(|(snapshot, _)| snapshot.clone()),
             moment: ScanMoment::PerShard,
+            skips_etcd: false,
         };
         let resume = if *is_hash && !next.is_empty() { Some(next.clone()) } else { None };
 

@@ -299,6 +299,7 @@ pub(super) fn scan(range: KeyRange, keys_max: u32, bytes_max: u32, as_of: Option
         read: ReadKind::Linearizable,
         snapshot: as_of.map(ConsistentSnapshot::at),
         moment: ScanMoment::PerShard,
+        skips_etcd: false,
     }
 }
 

@@ -66,6 +66,7 @@ impl AppliedState {
             read: ReadKind::Follower,
             snapshot: self.as_of.map(ConsistentSnapshot::at),
             moment: ScanMoment::PerShard,
+            skips_etcd: false,
         }
     }
 }

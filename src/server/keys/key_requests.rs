@@ -248,6 +248,7 @@ async fn number_at(host: &Host, key: &Key, version: Timestamp, context: Context<
         read: ReadKind::Linearizable,
         snapshot: Some(ConsistentSnapshot::at(version)),
         moment: ScanMoment::PerShard,
+        skips_etcd: false,
     };
     let (request, answer_of) = KeyRequest::scan(scan).split();
     let page = repeat(Repeatable::Read, context, pending(), || attempt(host, &request, context)).await;

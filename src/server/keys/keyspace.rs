@@ -242,7 +242,7 @@ pub(crate) struct BucketPage<'a> {
     /// Where the scan continues. `None` at its beginning.
     cursor: Option<Key>,
     state: BucketPageState,
-    /// From the last page, with the lowest timestamp of all pages.
+    /// From the page with the highest timestamp, and the lowest timestamp of all pages.
     answered: Option<(Answered, Timestamp)>,
 }
 
@@ -288,8 +288,10 @@ impl<'a> BucketPage<'a> {
 
     /// Adds the page of the next span. Returns whether the page of the following span can be added too.
     pub(crate) fn take(&mut self, span: &KeyRange, page: Page) -> bool {
-        let as_of = self.answered.map_or(page.as_of, |(_, as_of)| as_of);
-        self.answered = Some((page.answered, as_of.min(page.as_of)));
+        let (earlier, as_of) = self.answered.unwrap_or((page.answered, page.as_of));
+        let answered = if earlier.as_of > page.answered.as_of { earlier } else { page.answered };
+        self.answered = Some((answered, as_of.min(page.as_of)));
+
         for item in page.items {
             let bytes = item.key.len() + item.versioned.value.len();
             let is_full = self.items.len() >= self.keys_max || self.bytes + bytes > self.bytes_max;

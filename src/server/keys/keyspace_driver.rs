@@ -22,8 +22,9 @@ use crate::access::rights::check_range;
 use crate::host::{ClusterView, Host};
 use crate::keys::key_requests::{ask_keys, serve_keys};
 use crate::keys::keyspace::{BucketPage, KeyMapper, resume_of};
-use crate::keys::scan_cut::Cut;
-use crate::keys::scan_driver::{Plan, read_shard};
+use crate::keys::scan_cut::{Cut, Reading};
+use crate::keys::scan_driver::{Plan, read_part, read_shard, with_remedy};
+use crate::keys::scan_start::ScanStart;
 use crate::keys::standby::is_copied_keyspace;
 use crate::keys::{key_history, range_checks, scan_driver};
 use crate::request::context::Context;
@@ -274,21 +275,28 @@ async fn scan_hash(
     let walk = &walk;
     let resume = &resume;
     let read = |cut: Option<Cut>| {
-        Box::pin(async move {
-            let mut bucket_page = BucketPage::new(mapper, walk, scan, resume.clone());
-            read_buckets(host, &mut bucket_page, scan, cut.as_ref(), context).await?;
-            bucket_page.end(&scan.range).ok_or_else(|| Error::Internal("no bucket was read".to_owned()))
-        })
+        let bucket_page = BucketPage::new(mapper, walk, scan, resume.clone());
+        async move { read_buckets(host, bucket_page, scan, cut.as_ref(), context).await }.boxed()
     };
+    let read_in_cut = |cut| read(Some(cut));
 
-    // Every shard of the keyspace has some of the keys.
-    let stored = Scan { range: keyspace.range(), ..scan.clone() };
+    // Every remaining shard of the keyspace has some of the keys.
+    let whole = keyspace.range();
+    let remaining = if scan.reverse {
+        KeyRange { start: whole.start, end: range.end }
+    } else {
+        KeyRange { start: range.start, end: whole.end }
+    };
+    let stored = Scan { range: remaining, ..scan.clone() };
     match Plan::of(host, &stored) {
         Plan::Begin => {
-            scan_driver::begin(host, &stored, Some(usize::MAX), context, |cut| read(Some(cut))).await
+            let start = ScanStart::new(host, &stored, context, &read_in_cut);
+            start.in_all_shards().boxed().await.map_err(with_remedy)
         }
-        Plan::Continue(at) => scan_driver::read_lasting(at, |cut| read(Some(cut))).await,
-        Plan::PerShard if scan.snapshot.is_none() => read(None).await,
+        Plan::Continue(moment) => {
+            scan_driver::resume(host, &stored, moment, context, &read_in_cut).boxed().await
+        }
+        Plan::PerShard if scan.snapshot.is_none() => Ok(read(None).await?.page),
         Plan::PerShard => {
             let reason = "a scan of a key range in a hash keyspace cannot continue the snapshot of one shard; start a new scan";
             Err(Error::invalid("as_of", reason))
@@ -296,43 +304,57 @@ async fn scan_hash(
     }
 }
 
-/// Reads the same key range in several buckets at a time, until the page is full or half of the time is over.
+/// Reads the same key range in several buckets at a time, until the page is full, the cut ends, or half of the time is over.
 async fn read_buckets(
     host: &Host,
-    bucket_page: &mut BucketPage<'_>,
+    mut bucket_page: BucketPage<'_>,
     scan: &Scan,
     cut: Option<&Cut>,
     context: Context<'_>,
-) -> Result<()> {
-    let half = context.left() / 2;
-    let enough = Instant::now() + half;
-    loop {
-        let spans = bucket_page.spans(BUCKETS_AT_ONCE);
+) -> Result<Reading> {
+    let enough = Instant::now() + context.left() / 2;
+    let mut reads = Vec::new();
+    let is_cut_short = 'page: loop {
+        let mut spans = bucket_page.spans(BUCKETS_AT_ONCE);
+        let is_complete = spans.is_empty();
+        spans.retain(|span| cut.is_none_or(|cut| cut.overlaps(span)));
         if spans.is_empty() {
-            return Ok(());
+            break !is_complete;
         }
 
         // Dropped when the page is full, so that the other buckets take no memory.
         let mut parts = FuturesOrdered::new();
         for span in &spans {
-            parts.push_back(read_shard(host, Scan { range: span.clone(), ..scan.clone() }, cut, context));
+            parts.push_back(read_bucket(host, Scan { range: span.clone(), ..scan.clone() }, cut, context));
         }
         for span in &spans {
-            let page = parts.next().await.expect("each span has a read");
-            let page = match page {
-                Ok(page) => page,
+            let part = match parts.next().await.expect("each span has a read") {
+                Ok(part) => part,
                 // The items read so far are returned, and the next page continues after them.
-                Err(_) if bucket_page.has_items() => return Ok(()),
+                Err(error) if bucket_page.has_items() && !error.is_history_lost() => break 'page false,
                 Err(error) => return Err(error),
             };
-            if !bucket_page.take(span, page) {
+            reads.extend(part.reads);
+            if !bucket_page.take(span, part.page) {
                 break;
             }
         }
         if Instant::now() >= enough {
-            return Ok(());
+            break false;
         }
-    }
+    };
+
+    let page =
+        bucket_page.end(&scan.range).ok_or_else(|| Error::Internal("no bucket was read".to_owned()))?;
+    Ok(Reading { page, reads, is_cut_short })
+}
+
+async fn read_bucket(host: &Host, scan: Scan, cut: Option<&Cut>, context: Context<'_>) -> Result<Reading> {
+    let Some(cut) = cut else {
+        let page = read_shard(host, scan, context).await?;
+        return Ok(Reading { page, reads: Vec::new(), is_cut_short: false });
+    };
+    read_part(host, scan, cut, context).await
 }
 
 /// Where a scan continues. After its end this is an empty range, which any shard can answer.
@@ -431,8 +453,9 @@ pub(crate) async fn has_keys(host: &Host, range: KeyRange, context: Context<'_>)
             read: ReadKind::Linearizable,
             snapshot: None,
             moment: ScanMoment::PerShard,
+            skips_etcd: false,
         };
-        let page = read_shard(host, scan, None, context).await?;
+        let page = read_shard(host, scan, context).await?;
         if !page.items.is_empty() {
             return Ok(true);
         }

@@ -87,7 +87,6 @@ pub(crate) async fn find_changed(
 
 /// Delays all writes in these ranges. Returns when those in progress have ended. A leader may miss the request, so the caller
 /// must still check what it reads. Checks no rights.
-#[allow(dead_code)]
 pub(crate) async fn delay_writes(host: &Host, ranges: Vec<KeyRange>, context: Context<'_>) -> RangeDelay {
     let id = NonZeroU64::MIN.saturating_add(u64::from_le_bytes(Randomness.bytes()));
     change_delay(host, CheckRanges::of_delay(&ranges, RangeAction::BeginDelay(id)), context).await;
@@ -96,7 +95,6 @@ pub(crate) async fn delay_writes(host: &Host, ranges: Vec<KeyRange>, context: Co
 
 impl RangeDelay {
     /// Lets the delayed writes continue.
-    #[allow(dead_code)]
     pub(crate) async fn end(self, host: &Host, context: Context<'_>) {
         change_delay(host, CheckRanges::of_delay(&self.ranges, RangeAction::EndDelay(self.id)), context)
             .await;

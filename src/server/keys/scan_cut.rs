@@ -1,15 +1,14 @@
-//! The timestamps at which the shards of a scan show one moment, and the joining of their pages. Pure.
+//! The timestamps at which one page reads its shards, what it has read, and the joining of its parts. Pure.
 //!
-//! All shards can be read at one timestamp once each of them has reached it. For a shard without recent writes, that takes
-//! a log entry. A scan that fits into one page avoids this, and reads such a shard at its last timestamp instead.
+//! A scan that fits into one page reads each shard at the last timestamp of that shard. This needs no log entry and no clock.
+//! If the keys that were read are unchanged after all timestamps were taken, they were all current together.
 //!
-//! That shows a part of a write only if the write reaches this shard later, and still gets a version that the other shards
-//! show. But every write that they show was prepared in all its shards before they answered. So it is enough to ask the shards
-//! that are behind again, until none of them has changed. No clock is needed for this.
+//! A shard that was asked after all others had answered need not be unchanged: its answer is that moment.
 
 use std::iter;
 
-use quorate_api::wire::request::{ConsistentSnapshot, Page, Scan, ScanMoment};
+use quorate_api::wire::request::{Page, ReadRange, Scan, ScanMoment};
+use quorate_base::types::key::merged;
 use quorate_base::types::request::{Answered, ReadKind};
 use quorate_base::types::{Key, KeyRange, Timestamp};
 
@@ -20,71 +19,175 @@ pub(crate) struct CutPart {
     pub(crate) last: Timestamp,
 }
 
-/// One moment in several shards. Each part is read at `at`, or at its last timestamp if that is lower.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The beginning of the range of a scan, with a timestamp for each part.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Cut {
-    pub(crate) at: Timestamp,
-    /// In key order, without gaps.
+    /// In key order, without overlaps.
     parts: Vec<CutPart>,
+    /// The parts that were asked last, all at once.
+    latest: Vec<KeyRange>,
+}
+
+/// What one request has read of a [`CutPart`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct PartRead {
+    pub(crate) part: KeyRange,
+    /// The keys that it would have read without a limit.
+    pub(crate) span: KeyRange,
+    pub(crate) read: ReadRange,
+}
+
+/// A page, and the reads in a cut that it consists of.
+#[derive(Debug)]
+pub(crate) struct Reading {
+    pub(crate) page: Page,
+    /// In the order of the scan.
+    pub(crate) reads: Vec<PartRead>,
+    /// Whether the page has room for more keys, and ends where the cut ends.
+    pub(crate) is_cut_short: bool,
 }
 
 impl Cut {
-    /// The earliest moment with all writes of these parts.
-    pub(crate) fn of(mut parts: Vec<CutPart>) -> Cut {
-        parts.sort_by(|one, other| one.range.start.cmp(&other.range.start));
-        let at = parts.iter().map(|part| part.last).max().unwrap_or(Timestamp::ZERO);
-        Cut { at, parts }
+    /// A range at one timestamp.
+    pub(crate) fn of(range: KeyRange, last: Timestamp) -> Cut {
+        let mut cut = Cut::default();
+        cut.add(vec![CutPart { range, last }]);
+        cut
     }
 
-    /// All keys at one timestamp.
-    pub(crate) fn at(at: Timestamp) -> Cut {
-        Cut::of(vec![CutPart { range: KeyRange::ALL, last: at }])
-    }
+    /// Takes the answers to questions that were asked after all earlier answers. They replace those for the same keys.
+    pub(crate) fn add(&mut self, parts: Vec<CutPart>) {
+        if parts.is_empty() {
+            return;
+        }
 
-    /// The ranges that have not reached the timestamp.
-    pub(crate) fn behind(&self) -> Vec<KeyRange> {
-        self.parts.iter().filter(|part| part.last < self.at).map(|part| part.range.clone()).collect()
-    }
-
-    /// Takes new answers for the ranges [`Cut::behind`]. Returns whether they are unchanged, so that the cut is one moment.
-    pub(crate) fn confirm(&mut self, mut again: Vec<CutPart>) -> bool {
-        let before = self.parts.clone();
-        self.parts.retain(|part| part.last >= self.at);
-        self.parts.append(&mut again);
+        self.latest = parts.iter().map(|part| part.range.clone()).collect();
+        let replaced = merged(self.latest.iter().cloned());
+        self.parts.retain(|part| !replaced.iter().any(|range| range.overlaps(&part.range)));
+        self.parts.extend(parts);
         self.parts.sort_by(|one, other| one.range.start.cmp(&other.range.start));
-        self.parts == before
     }
 
-    /// The same keys, all at the timestamp.
-    pub(crate) fn into_even(mut self) -> Cut {
-        self.parts.iter_mut().for_each(|part| part.last = self.at);
-        self
+    /// Reads the parts that have passed a timestamp at that timestamp. It must not be below their earlier answers.
+    pub(crate) fn lower_to(&mut self, at: Timestamp) {
+        self.parts.iter_mut().for_each(|part| part.last = part.last.min(at));
+        self.latest.clear();
     }
 
-    /// The read with which a scan begins. `None` if the cut ends before its range.
-    pub(crate) fn first_read(&self, scan: &Scan) -> Option<Scan> {
-        let mut inside = self.parts.iter().filter(|part| part.range.overlaps(&scan.range));
-        let part = if scan.reverse { inside.next_back() } else { inside.next() }?;
-        Some(Scan {
-            range: scan.range.intersect(&part.range),
-            read: ReadKind::At(part.last.min(self.at)),
-            snapshot: None,
-            moment: ScanMoment::PerShard,
-            ..scan.clone()
-        })
+    pub(crate) fn highest(&self) -> Timestamp {
+        self.parts.iter().map(|part| part.last).max().unwrap_or_default()
+    }
+
+    pub(crate) fn ranges(&self, is_wanted: impl Fn(&CutPart) -> bool) -> Vec<KeyRange> {
+        self.parts.iter().filter(|part| is_wanted(part)).map(|part| part.range.clone()).collect()
     }
 
     pub(crate) fn overlaps(&self, range: &KeyRange) -> bool {
         self.parts.iter().any(|part| part.range.overlaps(range))
     }
+
+    /// The range of a scan behind the cut.
+    pub(crate) fn rest(&self, scan: &Scan) -> Option<KeyRange> {
+        let Some((first, last)) = self.parts.first().zip(self.parts.last()) else {
+            return Some(scan.range.clone());
+        };
+
+        let behind = if scan.reverse {
+            KeyRange { start: Key::new(), end: Some(first.range.start.clone()) }
+        } else {
+            KeyRange { start: last.range.end.clone()?, end: None }
+        };
+        Some(scan.range.intersect(&behind)).filter(|rest| !rest.is_empty())
+    }
+
+    /// The part in which a scan begins. `None` if the cut ends before its range.
+    pub(crate) fn first_part(&self, scan: &Scan) -> Option<&CutPart> {
+        let mut inside = self.parts.iter().filter(|part| part.range.overlaps(&scan.range));
+        if scan.reverse { inside.next_back() } else { inside.next() }
+    }
+
+    /// Ranges as the cut reads them.
+    pub(crate) fn read_ranges(&self, ranges: &[KeyRange]) -> Vec<ReadRange> {
+        let pieces = self.parts.iter().flat_map(|part| {
+            ranges
+                .iter()
+                .map(move |range| ReadRange { range: range.intersect(&part.range), as_of: part.last })
+        });
+        pieces.filter(|piece| !piece.range.is_empty()).collect()
+    }
+
+    /// The part that need not be unchanged: the only one that was read, or the only one of them that was asked last.
+    pub(crate) fn moment_of<'a>(&self, reads: &'a [PartRead]) -> Option<&'a KeyRange> {
+        let mut parts: Vec<&KeyRange> = reads.iter().map(|read| &read.part).collect();
+        parts.dedup();
+        if parts.len() > 1 {
+            parts.retain(|part| self.latest.contains(part));
+        }
+        if let [part] = parts[..] { Some(part) } else { None }
+    }
+}
+
+impl CutPart {
+    /// The request for the keys of a scan in this part.
+    pub(crate) fn request(&self, scan: &Scan) -> Scan {
+        Scan {
+            range: scan.range.intersect(&self.range),
+            read: ReadKind::At(self.last),
+            snapshot: None,
+            moment: ScanMoment::PerShard,
+            ..scan.clone()
+        }
+    }
+
+    /// What the answer to [`CutPart::request`] has read.
+    pub(crate) fn read(&self, request: &Scan, page: &Page) -> PartRead {
+        let read = ReadRange { range: range_of(request, page), as_of: self.last };
+        PartRead { part: self.range.clone(), span: request.range.clone(), read }
+    }
+}
+
+impl Reading {
+    /// Whether it has read only keys in these ranges, which must be [`merged`].
+    pub(crate) fn is_within(&self, ranges: &[KeyRange]) -> bool {
+        let read = self.reads.iter().map(|read| read.read.range.clone());
+        merged(read.chain(ranges.iter().cloned())) == ranges
+    }
+
+    pub(crate) fn timestamps(&self) -> impl Iterator<Item = Timestamp> {
+        self.reads.iter().map(|read| read.read.as_of)
+    }
+
+    /// The last page of a scan. It has all writes only up to the lowest timestamp, or up to `raised`. A session continues at
+    /// the highest one.
+    pub(crate) fn into_last_page(self, raised: Timestamp) -> Page {
+        let lowest = self.timestamps().min().unwrap_or(self.page.as_of);
+        let highest = self.timestamps().max().unwrap_or(self.page.as_of);
+
+        let timestamp = self.page.answered.timestamp.max(highest);
+        let answered = Answered { as_of: highest, timestamp, ..self.page.answered };
+        Page { as_of: lowest.max(raised), rest_snapshot: None, answered, ..self.page }
+    }
+}
+
+/// The keys of a scan up to the end of its page.
+pub(crate) fn range_of(scan: &Scan, page: &Page) -> KeyRange {
+    match &page.rest {
+        None => scan.range.clone(),
+        Some(rest) if scan.reverse => {
+            let start = rest.end.clone();
+            let nothing = || KeyRange { start: Key::new(), end: Some(Key::new()) };
+            start.map_or_else(nothing, |start| KeyRange { start, end: scan.range.end.clone() })
+        }
+        Some(rest) => KeyRange { start: scan.range.start.clone(), end: Some(rest.start.clone()) },
+    }
 }
 
 /// Divides the range of a scan, in its direction. `locate` returns the range of the shard with a key, and may be outdated.
 pub(crate) fn divide(
-    scan: &Scan,
+    scan: Scan,
     locate: impl Fn(&[u8]) -> Option<KeyRange>,
 ) -> impl Iterator<Item = KeyRange> {
-    let mut unread = Some(scan.clone());
+    let mut unread = Some(scan);
     iter::from_fn(move || {
         let scan = unread.take()?;
         let shard = locate(&scan.anchor().key());
@@ -103,11 +206,6 @@ pub(crate) fn divide(
 pub(crate) fn is_last(scan: &Scan, page: &Page) -> bool {
     let is_full = page.items.len() >= scan.keys_max as usize;
     page.rest.is_none() || (is_full && scan.moment == ScanMoment::OneUpToLimit)
-}
-
-/// Whether a snapshot has all keys of a range.
-pub(crate) fn spans(snapshot: &ConsistentSnapshot, range: &KeyRange) -> bool {
-    !snapshot.border.as_ref().is_some_and(|border| range.has_inside(border))
 }
 
 /// The scan that fills the rest of a page from the next shard. `None` if the page is full, or ends inside its shard.
@@ -132,21 +230,15 @@ pub(crate) fn append(page: &mut Page, filling: &Scan, mut next: Page) -> bool {
     true
 }
 
-/// The page as one of a moment. It names no snapshot to continue with.
-pub(crate) fn of_moment(page: Page, at: Timestamp) -> Page {
-    let answered = Answered { as_of: at, timestamp: page.answered.timestamp.max(at), ..page.answered };
-    Page { as_of: at, rest_snapshot: None, answered, ..page }
-}
-
 fn bytes_of(page: &Page) -> usize {
     page.items.iter().map(|item| item.key.len() + item.versioned.value.len()).sum()
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
-    fn range(text: &str) -> KeyRange {
+    pub(crate) fn range(text: &str) -> KeyRange {
         let (start, end) = text.split_once("..").unwrap();
         let key = |text: &str| Key::copy_from_slice(text.as_bytes());
         KeyRange { start: key(start), end: (!end.is_empty()).then(|| key(end)) }
@@ -156,7 +248,7 @@ mod tests {
         parts.iter().map(|(keys, last)| CutPart { range: range(keys), last: Timestamp(*last) }).collect()
     }
 
-    fn scan(keys: &str, reverse: bool) -> Scan {
+    pub(crate) fn scan(keys: &str, reverse: bool) -> Scan {
         Scan {
             range: range(keys),
             keys_max: 1,
@@ -166,27 +258,56 @@ mod tests {
             read: ReadKind::Linearizable,
             snapshot: None,
             moment: ScanMoment::One,
+            skips_etcd: false,
         }
     }
 
     #[test]
-    fn a_cut_is_one_moment_when_the_shards_behind_it_have_not_changed() {
-        let mut cut = Cut::of(parts(&[("..d", 3), ("d..m", 9), ("m..", 5)]));
-        assert_eq!(cut.behind(), [range("..d"), range("m..")]);
-        assert!(!cut.confirm(parts(&[("..d", 3), ("m..p", 7), ("p..", 12)])));
-        assert!(cut.confirm(parts(&[("..d", 3), ("m..p", 7)])));
+    fn a_cut_reads_each_part_at_its_latest_answer() {
+        let mut cut = Cut::of(range("d..m"), Timestamp(9));
+        assert_eq!(cut.rest(&scan("d..", false)), Some(range("m..")));
+        assert_eq!(cut.rest(&scan("..m", true)), Some(range("..d")));
 
-        let first = |keys, reverse| cut.first_read(&scan(keys, reverse)).map(|it| (it.range, it.read));
-        assert_eq!(first("b..", false), Some((range("b..d"), ReadKind::At(Timestamp(3)))));
-        assert_eq!(first("b..p", true), Some((range("m..p"), ReadKind::At(Timestamp(7)))));
-        assert_eq!(first("b..", true), Some((range("p.."), ReadKind::At(Timestamp(9)))));
+        cut.add(parts(&[("m..", 5)]));
+        cut.add(parts(&[("m..p", 7), ("p..", 12)]));
+        assert_eq!(cut.rest(&scan("d..", false)), None);
+
+        let first = |keys, reverse| {
+            let scan = scan(keys, reverse);
+            cut.first_part(&scan).map(|part| part.request(&scan)).map(|it| (it.range, it.read))
+        };
+        assert_eq!(first("e..", false), Some((range("e..m"), ReadKind::At(Timestamp(9)))));
+        assert_eq!(first("e..p", true), Some((range("m..p"), ReadKind::At(Timestamp(7)))));
+    }
+
+    #[test]
+    fn only_a_part_that_was_asked_after_all_others_needs_no_check() {
+        let moment = |cut: &Cut, read: &[&str]| {
+            let reads = read.iter().map(|keys| range(keys)).map(|part| PartRead {
+                span: part.clone(),
+                read: ReadRange { range: part.clone(), as_of: Timestamp(1) },
+                part,
+            });
+            cut.moment_of(&reads.collect::<Vec<_>>()).cloned()
+        };
+
+        let mut cut = Cut::of(range("..d"), Timestamp(9));
+        cut.add(parts(&[("d..m", 3), ("m..", 5)]));
+        assert_eq!(moment(&cut, &["..d"]), Some(range("..d")));
+        assert_eq!(moment(&cut, &["..d", "d..m"]), Some(range("d..m")));
+        assert_eq!(moment(&cut, &["..d", "d..m", "m.."]), None);
+
+        cut.add(parts(&[("..d", 11)]));
+        assert_eq!(moment(&cut, &["..d", "d..m", "m.."]), Some(range("..d")));
+        cut.lower_to(Timestamp(10));
+        assert_eq!(moment(&cut, &["..d", "d..m", "m.."]), None);
     }
 
     #[test]
     fn a_range_is_divided_as_far_as_its_shards_are_known() {
         let known = ["..d", "d..m"].map(range);
         let locate = |key: &[u8]| known.iter().find(|shard| shard.contains(key)).cloned();
-        let divided = |keys, reverse| divide(&scan(keys, reverse), locate).collect::<Vec<_>>();
+        let divided = |keys, reverse| divide(scan(keys, reverse), locate).collect::<Vec<_>>();
         assert_eq!(divided("b..", false), ["b..d", "d..m", "m.."].map(range));
         assert_eq!(divided("b..m", true), ["d..m", "b..d"].map(range));
         assert_eq!(divided("b..", true), [range("b..")]);

@@ -99,6 +99,7 @@ mod tests {
             read: ReadKind::Linearizable,
             snapshot: None,
             moment: ScanMoment::PerShard,
+            skips_etcd: false,
         }
     }
 

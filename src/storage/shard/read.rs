@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use xxhash_rust::xxh3::Xxh3;
 
 use quorate_base::codec::layout;
+use quorate_base::types::keyspace::outside_etcd;
 use quorate_base::types::read::Scan;
 use quorate_base::types::request::{KeyValue, StoredValue};
 use quorate_base::types::shard::{HashAtPosition, ShardDescriptor};
@@ -441,11 +442,14 @@ impl ShardReader {
         looks_max: usize,
         as_of: Timestamp,
     ) -> Result<ScanPage, MachineError> {
-        let (parts, added) = {
+        let (mut parts, added) = {
             let mut changes = self.recent_changes();
             changes.gaps.forget_below(row.floors.history);
             (changes.gaps.around(&scan.range, as_of), changes.added())
         };
+        if scan.skips_etcd {
+            parts = parts.iter().flat_map(outside_etcd).collect();
+        }
         let mut slot_ranges: Vec<SlotRange> =
             parts.iter().flat_map(|part| row.slot_ranges_in(part)).collect();
         if scan.reverse {

@@ -74,6 +74,7 @@ impl ShardReader {
             read: ReadKind::Follower,
             snapshot: Some(ConsistentSnapshot::at(at)),
             moment: ScanMoment::PerShard,
+            skips_etcd: false,
         };
         let mut page = self.scan(&scan).ok()?.value;
         Some(page.items.pop().map(|item| KeyVersion {

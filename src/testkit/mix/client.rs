@@ -336,6 +336,7 @@ impl Client {
             read: ReadKind::Linearizable,
             snapshot: None,
             moment: ScanMoment::PerShard,
+            skips_etcd: false,
         };
         let mut answer = Answer::Unknown;
         for _ in 0..PAGES_MAX {

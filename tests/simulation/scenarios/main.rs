@@ -23,6 +23,7 @@ mod read_replicas;
 mod readers;
 mod restored_disks;
 mod rush;
+mod scans;
 mod silent_nodes;
 mod slow_readers;
 mod steps;

@@ -319,6 +319,7 @@ fn a_scan_during_a_merge_returns_all_earlier_writes() {
             read: ReadKind::Linearizable,
             snapshot,
             moment: ScanMoment::PerShard,
+            skips_etcd: false,
         };
         let left = scenario.cluster.replica(leader, SHARD).unwrap();
         let range = left.reader().descriptor().range;

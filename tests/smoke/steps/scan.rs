@@ -39,6 +39,7 @@ async fn next_page(cluster: &TestCluster, node: usize, earlier: Option<Page>) ->
         read: ReadKind::Linearizable,
         snapshot,
         moment: ScanMoment::PerShard,
+        skips_etcd: false,
     };
     match cluster.ask_from(node, Request::Keys(KeyRequest::Scan(scan))).await {
         Response::Keys(KeyResponse::Scan(page)) => page,

@@ -129,6 +129,7 @@ fn scan() -> impl Strategy<Value = Scan> {
         read,
         snapshot,
         moment: ScanMoment::PerShard,
+        skips_etcd: false,
     })
 }
 

@@ -6,7 +6,7 @@ use std::slice;
 use std::time::Duration;
 
 use quorate_base::types::key::Anchor;
-use quorate_base::types::keyspace::KeyspaceName;
+use quorate_base::types::keyspace::{KeyspaceName, etcd_range, outside_etcd};
 use quorate_base::types::read::{
     ChangesPage, ConsistentSnapshot, HistoryPage, KeyHistory, ReadChanges, ReadRange, Scan, WatchShard,
     WatchedShard,
@@ -83,7 +83,8 @@ pub struct Page {
     pub ttls: BTreeMap<Key, Ttl>,
     /// The unread part of the range. `None`: the scan is complete.
     pub rest: Option<KeyRange>,
-    /// The timestamp at which this page was read.
+    /// The page has all writes up to this timestamp. The only page of a scan over several shards can also have later ones, up
+    /// to `answered.as_of`.
     pub as_of: Timestamp,
     /// The snapshot with which `rest` continues. `None`: nothing is left, the scan has reached its limit, or the next shard
     /// starts a new snapshot.
@@ -102,6 +103,31 @@ impl Page {
             KeyVersion { key, value: Some(versioned.value), version: versioned.version, ttl }
         });
         versions.collect()
+    }
+
+    /// If the scan skips the keys of etcd clients, lets the rest begin behind them, so that it needs none of their shards. Also
+    /// removes those that a node of 0.11.0 has returned. Any release can change it.
+    #[doc(hidden)]
+    pub fn maybe_skip_etcd(mut self, scan: &Scan) -> Page {
+        if !scan.skips_etcd {
+            return self;
+        }
+
+        let etcd = etcd_range();
+        self.items.retain(|item| !etcd.contains(&item.key));
+        self.ttls.retain(|key, _| !etcd.contains(key));
+
+        let parts = self.rest.iter().flat_map(outside_etcd);
+        let rest = parts.reduce(|one, other| one.hull(&other));
+        if rest != self.rest {
+            // The snapshot of one shard may end before the new rest.
+            self.rest_snapshot.take_if(|snapshot| {
+                let has_border =
+                    |rest: &KeyRange| snapshot.border.as_ref().is_none_or(|it| rest.has_inside(it));
+                !rest.as_ref().is_some_and(has_border)
+            });
+        }
+        Page { rest, ..self }
     }
 }
 

@@ -173,9 +173,9 @@ impl Table {
 }
 
 impl BegunDelay {
-    fn keep_for_run(self) {
+    fn keep_for(self, run: Duration) {
         spawn(async move {
-            sleep(RUN_MAX).await;
+            sleep(run).await;
             drop(self);
         });
     }
@@ -212,7 +212,7 @@ impl Replica {
         let delay = self.write_delays().begin(keys.clone(), Vec::new(), id);
         // After a failure, the transaction may need another run.
         let _ = timeout(DRAIN_MAX, self.drain(request, &keys)).await;
-        delay.keep_for_run();
+        delay.keep_for(RUN_MAX);
     }
 
     /// Delays all writes in these ranges. Returns when those in progress have ended, or take too long. Cancel-safe.
@@ -224,9 +224,12 @@ impl Replica {
         }
 
         let delay = self.write_delays().begin(Vec::new(), ranges.clone(), Some(id));
+        let began = Instant::now();
         // After a failure, the reader may need another attempt.
         let _ = timeout(DRAIN_MAX, self.drain_ranges(request, &ranges, delay.number)).await;
-        delay.keep_for_run();
+
+        // The reader needs three round trips, and the drain has shown how long one takes between distant or busy nodes.
+        delay.keep_for((3 * began.elapsed()).clamp(RUN_MAX, DRAIN_MAX));
     }
 
     async fn drain(&self, request: RequestId, keys: &[Key]) {

@@ -170,6 +170,7 @@ pub(super) async fn first_keys(
         read: ReadKind::Linearizable,
         snapshot: None,
         moment: ScanMoment::PerShard,
+        skips_etcd: false,
     };
     let (scan, context) = (&scan, Context::of_node(&host.cluster.access, until));
     let here = |replica: Replica| async move {

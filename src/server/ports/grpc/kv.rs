@@ -19,6 +19,7 @@ use quorate_api::wire::proto::v1;
 use quorate_api::wire::proto::v1::kv_server::Kv;
 use quorate_api::wire::request::{KeyRequest, KeyspacePosition, Page, ScanMoment};
 use quorate_base::types::ClusterId;
+use quorate_base::types::request::ReadKind;
 use quorate_client::WatchOptions;
 
 use crate::memory::budgets::Budgets;
@@ -212,7 +213,12 @@ impl Pages {
             };
 
             // Millions of deleted keys can take longer than one call. A caller of single snapshots continues anyway.
-            let ends_early = whole.one_snapshot && self.is_half_of_time_over();
+            // It also gets the keys before a shard that was unavailable, at which the next page may fail.
+            let has_border = page.rest_snapshot.as_ref().is_some_and(|snapshot| snapshot.border.is_some());
+            let has_moment =
+                whole.scan.moment == ScanMoment::One && whole.scan.read == ReadKind::Linearizable;
+            let may_fail_next = has_border && has_moment && !page.items.is_empty();
+            let ends_early = whole.one_snapshot && (may_fail_next || self.is_half_of_time_over());
             self.left = if ends_early { None } else { rest_of(whole, &page) };
             self.keyspace_position.resume = page.unordered.as_ref().and_then(|it| it.resume.clone());
             if self.left.is_none() || !page.items.is_empty() {

@@ -245,16 +245,14 @@ impl<'a> Call<'a> {
     async fn scan(mut self) -> Result<Response, Refusal> {
         let range = self.query.range()?.unwrap_or(KeyRange::ALL);
         let is_fresh = self.query.flag("fresh")?;
-        let (mut parts, scan) = (self.parts(range.clone()), self.scan_options(is_fresh)?);
+        let mut parts = self.parts(range.clone());
+        let scan = v1::ScanRequest { skip_etcd: parts != [range], ..self.scan_options(is_fresh)? };
         if scan.reverse {
             parts.reverse();
         }
         let cursor = match self.query.text("cursor")? {
             Some(text) if is_fresh => Cursor::decode(&text, &parts)?.into_fresh(),
             Some(text) => Cursor::decode(&text, &parts)?,
-            None if parts.len() > 1 && has_one_moment(&scan) => {
-                self.first_cursor(&range, &parts, &scan).await?
-            }
             None => Cursor::default(),
         };
 
@@ -281,44 +279,9 @@ impl<'a> Call<'a> {
                 }
             }
 
-            let keeps_moment = last.resume.is_none() && has_one_moment(&scan);
-            next = cursor.after(&parts, last);
-            if keeps_moment {
-                next = next.map(|next_part| next_part.with_as_of(cursor.snapshot_timestamp()));
-            }
+            next = Cursor::after(&parts, last);
         }
         Ok(json_response(json!({ "items": items, "next": next.map(|next| next.encode()) })))
-    }
-
-    /// The start of a range with two parts. The lower part is empty in most clusters. Otherwise both need a common moment.
-    async fn first_cursor(
-        &self,
-        range: &KeyRange,
-        parts: &[KeyRange],
-        scan: &v1::ScanRequest,
-    ) -> Result<Cursor, Refusal> {
-        let lower = self.first_key(&parts[usize::from(scan.reverse)], v1::ScanMoment::PerShard).await?;
-        if !lower.items.is_empty() {
-            let whole = self.first_key(range, v1::ScanMoment::One).await?;
-            return Ok(Cursor::default().with_as_of(whole.resume_as_of));
-        }
-
-        let upper = if scan.reverse { None } else { Cursor::default().after(parts, lower) };
-        Ok(upper.unwrap_or_default())
-    }
-
-    /// The page with the first stored key of a range.
-    async fn first_key(&self, range: &KeyRange, moment: v1::ScanMoment) -> Result<v1::ScanResponse, Refusal> {
-        let request = v1::ScanRequest {
-            range: Some(range_message(range)),
-            limit: 1,
-            keys_only: true,
-            moment: moment.into(),
-            cluster_id: self.cluster_id.clone(),
-            ..v1::ScanRequest::default()
-        };
-        let mut pages = self.kv.scan_pages(self.request(request)?).await?;
-        Ok(pages.try_next().await?.unwrap_or_default())
     }
 
     fn scan_options(&mut self, is_fresh: bool) -> Result<v1::ScanRequest> {
@@ -377,12 +340,6 @@ impl<'a> Call<'a> {
         let headers = [("content-type", "application/x-ndjson"), ("x-accel-buffering", "no")];
         Ok((headers, Body::from_stream(lines.map(Ok::<_, Infallible>))).into_response())
     }
-}
-
-/// Whether the node chooses one moment for all shards of a scan.
-fn has_one_moment(scan: &v1::ScanRequest) -> bool {
-    let is_linearizable = scan.read() != v1::ReadKind::Follower && scan.freshness.is_none();
-    is_linearizable && scan.moment() != v1::ScanMoment::PerShard
 }
 
 fn item_object(

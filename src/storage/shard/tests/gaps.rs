@@ -53,6 +53,7 @@ pub(super) fn scan_at(range: KeyRange, as_of: Timestamp, keys_max: u32, reverse:
         read,
         snapshot,
         moment: ScanMoment::PerShard,
+        skips_etcd: false,
     }
 }
 

@@ -344,6 +344,7 @@ fn scan_at_last_timestamp(reader: &ShardReader) -> Option<Vec<u64>> {
         read: ReadKind::Follower,
         snapshot: Some(ConsistentSnapshot::at(reader.last_timestamp())),
         moment: ScanMoment::PerShard,
+        skips_etcd: false,
     };
     let mut counters = Vec::new();
     loop {

@@ -206,6 +206,7 @@ pub(super) fn scan_all(
         read: ReadKind::Follower,
         snapshot: Some(ConsistentSnapshot::at(as_of)),
         moment: ScanMoment::PerShard,
+        skips_etcd: false,
     };
     let mut all = Vec::new();
     loop {

@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
-use futures::TryStreamExt as _;
 
-use quorate_api::error::Error;
 use quorate_base::types::request::ReadKind;
 use quorate_base::types::{KeyRange, Timestamp};
 use quorate_client::Kv;
-use quorate_client::kv::{ReadOptions, ScanOptions};
+use quorate_client::kv::ReadOptions;
 
 use crate::commands::common::failure::Failure;
 use crate::commands::common::global::parse_time;
@@ -63,30 +61,4 @@ impl PerShardArgs {
     pub fn applied_to(self, kv: Kv) -> Kv {
         if self.per_shard { kv.per_shard() } else { kv }
     }
-
-    /// How to read the two parts around the keys of etcd clients, which are scans of their own. The lower part is empty in most
-    /// clusters, and is then removed. Otherwise both need a common moment.
-    pub async fn read_of_parts(self, kv: &Kv, parts: &mut Vec<KeyRange>) -> Result<ReadKind, Failure> {
-        let (false, [lower, upper]) = (self.per_shard, &parts[..]) else {
-            return Ok(ReadKind::Linearizable);
-        };
-
-        let first = ScanOptions { limit: Some(1), keys_only: true, ..ScanOptions::of(lower.clone()) };
-        if kv.scan(first).try_all(|page| async move { page.items.is_empty() }).await? {
-            parts.remove(0);
-            return Ok(ReadKind::Linearizable);
-        }
-        let whole = KeyRange { start: lower.start.clone(), end: upper.end.clone() };
-        Ok(ReadKind::At(kv.now(whole).await?))
-    }
-}
-
-/// The failure of a read at a moment that the command has chosen.
-pub fn failure_at_own_moment(error: Error) -> Failure {
-    let has_outlasted = error.is_history_lost();
-    let mut failure = Failure::from(error);
-    if has_outlasted {
-        failure.message = failure.message.map(|message| format!("{message}; {PER_SHARD_ADVICE}"));
-    }
-    failure
 }

@@ -138,6 +138,12 @@ impl KeyspaceArgs {
         let parts = if self.keyspace.is_none() { outside_etcd(range) } else { Vec::new() };
         if parts.is_empty() { vec![range.clone()] } else { parts }
     }
+
+    /// A client whose scans of a range list its [parts](Self::parts).
+    pub fn listing_kv(&self, range: &KeyRange, context: &Context) -> Result<Kv, Failure> {
+        let kv = self.kv(context)?.for_one_cluster();
+        Ok(if self.parts(range) == std::slice::from_ref(range) { kv } else { kv.skipping_etcd() })
+    }
 }
 
 /// The value of `--limit`, where 0 means all. Only a terminal has a default, since a script would take a part for the whole.

@@ -3,12 +3,12 @@
 use clap::Args;
 use futures::TryStreamExt as _;
 
-use quorate_base::types::request::ReadKind;
+use quorate_base::types::read::ConsistentSnapshot;
 use quorate_base::types::{Key, KeyRange};
 use quorate_client::Kv;
-use quorate_client::kv::{ReadOptions, ScanOptions};
+use quorate_client::kv::ScanOptions;
 
-use crate::commands::common::consistency::{PerShardArgs, failure_at_own_moment};
+use crate::commands::common::consistency::PerShardArgs;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::text;
@@ -70,37 +70,33 @@ pub async fn run(args: LsArgs, context: &Context) -> Result<(), Failure> {
     let prefix = args.encoding.decode("PREFIX", &args.prefix)?;
     let separator = args.separator.to_string();
     let limit = line_limit(args.limit, context.environment.stdout_is_terminal);
-    let kv = args.shards.applied_to(args.keyspace.kv(context)?.for_one_cluster());
-    let mut parts = args.keyspace.parts(&KeyRange::of_prefix(&prefix));
-    let read = args.shards.read_of_parts(&kv, &mut parts).await?;
-    let mut reader = Reader { kv, read, keeps_moment: !args.shards.per_shard };
+    let mut range = KeyRange::of_prefix(&prefix);
+    let kv = args.shards.applied_to(args.keyspace.listing_kv(&range, context)?);
+    let mut reader = Reader { kv, snapshot: None, keeps_moment: !args.shards.per_shard };
 
     let mut lines = 0;
     let mut last_name = None;
-    for mut range in parts {
-        let mut wanted = READ_KEYS_MIN;
-        while !range.is_empty() {
-            let keys = reader.first_keys(range.clone(), wanted).await?;
-            let entries: Vec<Entry> =
-                keys.iter().map(|key| Entry::of(key, prefix.len(), separator.as_bytes())).collect();
-            for entry in entries
-                .iter()
-                .filter(|entry| last_name.replace(entry.name.clone()).as_ref() != Some(&entry.name))
-            {
-                if limit == Some(lines) {
-                    context.environment.notify("there are more: see --limit");
-                    return Ok(());
-                }
-                print(entry, context)?;
-                lines += 1;
+    let mut wanted = READ_KEYS_MIN;
+    while !range.is_empty() {
+        let keys = reader.first_keys(range.clone(), wanted).await?;
+        let entries: Vec<Entry> =
+            keys.iter().map(|key| Entry::of(key, prefix.len(), separator.as_bytes())).collect();
+        for entry in
+            entries.iter().filter(|entry| last_name.replace(entry.name.clone()).as_ref() != Some(&entry.name))
+        {
+            if limit == Some(lines) {
+                context.environment.notify("there are more: see --limit");
+                return Ok(());
             }
-            context.environment.flush()?;
-
-            let Some(last) = entries.last().filter(|_| entries.len() >= wanted as usize) else { break };
-            let Some(end) = last.end() else { return Ok(()) };
-            wanted = if last.is_folder { READ_KEYS_MIN } else { READ_KEYS_MAX.min(2 * wanted) };
-            range.start = end;
+            print(entry, context)?;
+            lines += 1;
         }
+        context.environment.flush()?;
+
+        let Some(last) = entries.last().filter(|_| entries.len() >= wanted as usize) else { break };
+        let Some(end) = last.end() else { return Ok(()) };
+        wanted = if last.is_folder { READ_KEYS_MIN } else { READ_KEYS_MAX.min(2 * wanted) };
+        range.start = end;
     }
     Ok(())
 }
@@ -108,7 +104,7 @@ pub async fn run(args: LsArgs, context: &Context) -> Result<(), Failure> {
 /// Reads ranges at the moment of the first one.
 struct Reader {
     kv: Kv,
-    read: ReadKind,
+    snapshot: Option<ConsistentSnapshot>,
     keeps_moment: bool,
 }
 
@@ -116,22 +112,20 @@ impl Reader {
     /// At least `wanted` keys, unless the range has fewer.
     async fn first_keys(&mut self, range: KeyRange, wanted: u32) -> Result<Vec<Key>, Failure> {
         // Without a limit, so that the node chooses a moment for the whole range.
-        let options = ReadOptions { read: self.read, deadline: None };
-        let scan = ScanOptions { page_keys: wanted, keys_only: true, options, ..ScanOptions::of(range) };
-        let failure = if self.read.at().is_some() { failure_at_own_moment } else { Failure::from };
+        let scan = ScanOptions { page_keys: wanted, keys_only: true, ..ScanOptions::of(range) };
 
-        let mut pages = self.kv.scan(scan);
+        let mut pages = self.kv.scan_continuing(scan, self.snapshot.clone());
         let mut keys = Vec::new();
         while keys.len() < wanted as usize
-            && let Some(page) = pages.try_next().await.map_err(failure)?
+            && let Some(page) = pages.try_next().await?
         {
             if page.unordered.is_some() {
                 return Err(Failure::bad_input(
                     "a hash keyspace has no folders; use 'quorate scan --keys-only'",
                 ));
             }
-            if self.keeps_moment && page.rest_snapshot.is_some_and(|snapshot| snapshot.border.is_none()) {
-                self.read = ReadKind::At(page.as_of);
+            if self.keeps_moment && page.rest_snapshot.is_some() {
+                self.snapshot = page.rest_snapshot;
             }
             keys.extend(page.items.into_iter().map(|item| item.key));
         }

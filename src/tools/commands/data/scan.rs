@@ -1,20 +1,18 @@
 //! `quorate scan`: lists or counts the keys of a range.
 
 use std::cell::Cell;
-use std::collections::VecDeque;
 
 use clap::Args;
-use futures::StreamExt;
+use futures::TryStreamExt as _;
 use serde_json::json;
 
-use quorate_api::error::Error;
 use quorate_api::wire::request::Page;
-use quorate_base::types::request::{KeyValue, ReadKind};
-use quorate_base::types::{Key, KeyRange};
+use quorate_base::types::Key;
+use quorate_base::types::request::KeyValue;
 use quorate_client::Kv;
 use quorate_client::kv::{Cursor, ScanOptions};
 
-use crate::commands::common::consistency::{ConsistencyArgs, PerShardArgs, failure_at_own_moment};
+use crate::commands::common::consistency::{ConsistencyArgs, PerShardArgs};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::counted;
@@ -74,36 +72,23 @@ pub async fn run(args: ScanArgs, context: &Context) -> Result<(), Failure> {
     options.limit = line_limit(args.limit, context.environment.stdout_is_terminal);
     options.reverse = args.reverse;
     options.keys_only = args.keys_only;
-    let kv = args.shards.applied_to(args.keyspace.kv(context)?.for_one_cluster());
+    let kv = args.shards.applied_to(args.keyspace.listing_kv(&options.range, context)?);
     options.options = args.consistency.options(&kv, options.range.clone()).await?;
 
-    let mut parts = args.keyspace.parts(&options.range);
     let mut resume = None;
     if let Some(text) = args.cursor.as_ref().filter(|text| !text.is_empty()) {
-        let cursor = Cursor::decode(text, &options.range)?;
-        parts =
-            parts.iter().map(|part| part.intersect(&cursor.rest)).filter(|part| !part.is_empty()).collect();
-        resume = cursor.resume;
-    }
-
-    let mut failure: fn(Error) -> Failure = Failure::from;
-    if options.options.read == ReadKind::Linearizable {
-        options.options.read = args.shards.read_of_parts(&kv, &mut parts).await?;
-        if options.options.read.at().is_some() {
-            failure = failure_at_own_moment;
-        }
+        Cursor { rest: options.range, resume } = Cursor::decode(text, &options.range)?;
     }
 
     if args.count {
         let count = Cell::new(0);
         let progress = || format!("counted {} so far", counted(count.get(), "key"));
-        with_progress(count_keys(&kv, parts, options, &count, failure), progress, context).await?;
+        with_progress(count_keys(&kv, options, &count), progress, context).await?;
         let count = count.get();
         return context.print_result(json!({ "count": count }), &count.to_string());
     }
 
-    let next =
-        list_keys(&kv, parts, resume, options, failure, context).await?.map(|cursor| cursor.to_string());
+    let next = list_keys(&kv, options, resume, context).await?.map(|cursor| cursor.to_string());
     if args.cursor.is_some() && context.is_json() {
         return context.print_json(json!({ "next": next }));
     }
@@ -115,59 +100,35 @@ pub async fn run(args: ScanArgs, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints keys up to the limit, and returns where the others begin. `parts` are in ascending order.
+/// Prints keys up to the limit, and returns where the others begin.
 async fn list_keys(
     kv: &Kv,
-    parts: Vec<KeyRange>,
-    mut resume: Option<Key>,
-    mut options: ScanOptions,
-    failure: fn(Error) -> Failure,
+    options: ScanOptions,
+    resume: Option<Key>,
     context: &Context,
 ) -> Result<Option<Cursor>, Failure> {
-    let mut unread = VecDeque::from(parts);
+    let keys_only = options.keys_only;
+    let mut pages = kv.scan_resuming(options, resume);
     let mut is_told = false;
     let mut position = None;
-    while options.limit != Some(0)
-        && let Some(range) = if options.reverse { unread.pop_back() } else { unread.pop_front() }
-    {
-        let mut pages = kv.scan_resuming(ScanOptions { range, ..options.clone() }, resume.take());
-        while let Some(page) = pages.next().await {
-            let page = page.map_err(failure)?;
-            if page.unordered.is_some() && !is_told {
-                let order = "this is a hash keyspace: keys are listed bucket by bucket, sorted only within each bucket";
-                context.environment.notify(order);
-                is_told = true;
-            }
-            print_page(&page, options.keys_only, context)?;
-            context.environment.flush()?;
-            options.limit = options.limit.map(|left| left.saturating_sub(page.items.len() as u64));
-            position = Cursor::after(&page);
+    while let Some(page) = pages.try_next().await? {
+        if page.unordered.is_some() && !is_told {
+            let order =
+                "this is a hash keyspace: keys are listed bucket by bucket, sorted only within each bucket";
+            context.environment.notify(order);
+            is_told = true;
         }
+        print_page(&page, keys_only, context)?;
+        context.environment.flush()?;
+        position = Cursor::after(&page);
     }
-
-    // One range spans the rest of this part and all later ones.
-    match &position {
-        Some(cursor) if options.reverse => unread.push_back(cursor.rest.clone()),
-        Some(cursor) => unread.push_front(cursor.rest.clone()),
-        None => {}
-    }
-    let Some((first, last)) = unread.front().zip(unread.back()) else { return Ok(None) };
-    let rest = KeyRange { start: first.start.clone(), end: last.end.clone() };
-    Ok(Some(Cursor { rest, resume: position.and_then(|cursor| cursor.resume) }))
+    Ok(position)
 }
 
-async fn count_keys(
-    kv: &Kv,
-    parts: Vec<KeyRange>,
-    options: ScanOptions,
-    count: &Cell<usize>,
-    failure: fn(Error) -> Failure,
-) -> Result<(), Failure> {
-    for range in parts {
-        let mut pages = kv.scan(ScanOptions { range, limit: None, keys_only: true, ..options.clone() });
-        while let Some(page) = pages.next().await {
-            count.set(count.get() + page.map_err(failure)?.items.len());
-        }
+async fn count_keys(kv: &Kv, options: ScanOptions, count: &Cell<usize>) -> Result<(), Failure> {
+    let mut pages = kv.scan(ScanOptions { limit: None, keys_only: true, ..options });
+    while let Some(page) = pages.try_next().await? {
+        count.set(count.get() + page.items.len());
     }
     Ok(())
 }

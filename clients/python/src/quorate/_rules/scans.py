@@ -60,7 +60,7 @@ class Scan:
         )
         self.pages = pages
         for page in pages:
-            self._keys.observe(page.answered, page.as_of)
+            self._keys.observe(page.answered, max(page.answered.as_of, page.as_of))
             self._continue_after(page)
         items = (item for page in pages for item in page.items)
         return [Entry(item.key, item.value, item.version, item.ttl_s or None) for item in items]

@@ -343,7 +343,7 @@ class WriteResponse(_message.Message):
     def __init__(self, done: _Optional[_Union[WriteResponse.Done, _Mapping]] = ..., condition_failed: _Optional[_Union[WriteResponse.ConditionFailed, _Mapping]] = ..., answered: _Optional[_Union[Answered, _Mapping]] = ...) -> None: ...
 
 class ScanRequest(_message.Message):
-    __slots__ = ("range", "prefix", "limit", "reverse", "keys_only", "read", "as_of", "cluster_id", "limit_bytes", "one_cut", "keyspace", "resume_key", "border", "freshness", "moment")
+    __slots__ = ("range", "prefix", "limit", "reverse", "keys_only", "read", "as_of", "cluster_id", "limit_bytes", "one_cut", "keyspace", "resume_key", "border", "freshness", "moment", "skip_etcd")
     RANGE_FIELD_NUMBER: _ClassVar[int]
     PREFIX_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
@@ -359,6 +359,7 @@ class ScanRequest(_message.Message):
     BORDER_FIELD_NUMBER: _ClassVar[int]
     FRESHNESS_FIELD_NUMBER: _ClassVar[int]
     MOMENT_FIELD_NUMBER: _ClassVar[int]
+    SKIP_ETCD_FIELD_NUMBER: _ClassVar[int]
     range: KeyRange
     prefix: bytes
     limit: int
@@ -374,7 +375,8 @@ class ScanRequest(_message.Message):
     border: bytes
     freshness: Freshness
     moment: ScanMoment
-    def __init__(self, range: _Optional[_Union[KeyRange, _Mapping]] = ..., prefix: _Optional[bytes] = ..., limit: _Optional[int] = ..., reverse: bool = ..., keys_only: bool = ..., read: _Optional[_Union[ReadKind, str]] = ..., as_of: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., limit_bytes: _Optional[int] = ..., one_cut: bool = ..., keyspace: _Optional[str] = ..., resume_key: _Optional[bytes] = ..., border: _Optional[bytes] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., moment: _Optional[_Union[ScanMoment, str]] = ...) -> None: ...
+    skip_etcd: bool
+    def __init__(self, range: _Optional[_Union[KeyRange, _Mapping]] = ..., prefix: _Optional[bytes] = ..., limit: _Optional[int] = ..., reverse: bool = ..., keys_only: bool = ..., read: _Optional[_Union[ReadKind, str]] = ..., as_of: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., limit_bytes: _Optional[int] = ..., one_cut: bool = ..., keyspace: _Optional[str] = ..., resume_key: _Optional[bytes] = ..., border: _Optional[bytes] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., moment: _Optional[_Union[ScanMoment, str]] = ..., skip_etcd: bool = ...) -> None: ...
 
 class ScanResponse(_message.Message):
     __slots__ = ("items", "resume", "as_of", "answered", "resume_as_of", "unordered", "resume_key", "resume_border")

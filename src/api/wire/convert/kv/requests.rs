@@ -164,6 +164,7 @@ pub fn decode_scan(request: v1::ScanRequest) -> Result<ForCluster<WholeScan>> {
         read: decode_read_kind(request.read, request.freshness)?,
         snapshot: decode_snapshot(("as_of", request.as_of), ("border", request.border))?,
         moment: decode_moment(request.moment, request.one_cut)?,
+        skips_etcd: request.skip_etcd,
     };
     Ok((WholeScan { scan, keys_max, bytes_max, one_snapshot: request.one_cut }, cluster))
 }
@@ -339,6 +340,7 @@ pub fn encode_scan(scan: Scan, cluster: Option<ClusterId>) -> v1::ScanRequest {
         limit_bytes: scan.bytes_max.into(),
         one_cut: true,
         moment: moment.into(),
+        skip_etcd: scan.skips_etcd,
         keyspace: String::new(),
         resume_key: Key::new(),
     }
