@@ -225,9 +225,10 @@ impl Cluster {
             Reached { handler: handler.clone(), introductions: introductions.clone(), life: life.clone() };
         tokio::spawn(life.clone().run(async move {
             let mut tasks = TaskSet::new();
-            if let Some(introductions) = introductions {
-                if let Err(objection) = introductions.ask().await {
-                    return fail(objection.to_string());
+            if let Some(introductions) = introductions.clone() {
+                match introductions.ask().await {
+                    Ok(acknowledged) => assembly.boot.acknowledged = acknowledged,
+                    Err(objection) => return fail(objection.to_string()),
                 }
                 tasks.spawn("introductions", |stop| introductions.run(Arc::clone(&assembly.boot.fail), stop));
             }
@@ -235,6 +236,9 @@ impl Cluster {
             let leader_timeout = assembly.boot.raft.election_timeout_max;
             let why = match assembly.open(&handler, &mut tasks).await {
                 Ok(stores) => {
+                    if let Some(introductions) = introductions {
+                        introductions.report_acknowledgements(stores.registry.acknowledged_by());
+                    }
                     watch_readiness(&handler, leader_timeout, &mut tasks);
                     let host = handler.get().expect("it is open");
                     *lock(&opened) = Some(Opened {
@@ -588,6 +592,7 @@ impl Machine {
             boot: Boot {
                 node: self.id,
                 layout,
+                acknowledged: Vec::new(),
                 collectors: 1 + self.id.0 as usize % 3,
                 wal_directory: directory.join("log"),
                 directory,

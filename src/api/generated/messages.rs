@@ -4616,7 +4616,7 @@ pub struct InspectResponse {
     /// has ended. The value is that of the setting standby.closure.
     #[prost(string, optional, tag = "35")]
     pub closure: ::core::option::Option<::prost::alloc::string::String>,
-    /// The shards whose replica on this node lacks entries that it has acknowledged, and so does not vote. 0 is placement.
+    /// The shards whose replica on this node lacks entries that it has acknowledged, and so does not lead. 0 is placement.
     #[prost(uint64, repeated, tag = "40")]
     pub shards_with_lost_entries: ::prost::alloc::vec::Vec<u64>,
     /// Up to 100 connected certificates that have all keys because they belong to no user.
@@ -7096,6 +7096,22 @@ pub struct Welcome {
     /// The other nodes that the responding node knows. Empty if their addresses have the hash in the introduction.
     #[prost(message, repeated, tag = "3")]
     pub members: ::prost::alloc::vec::Vec<Member>,
+    /// What the replicas of the introduced node have acknowledged to those of the responding one. Only for only_asked.
+    #[prost(message, repeated, tag = "4")]
+    pub acknowledged: ::prost::alloc::vec::Vec<Acknowledgement>,
+}
+/// The last entry that a replica has acknowledged to a leader.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Acknowledgement {
+    /// The replica id of the follower.
+    #[prost(uint64, tag = "1")]
+    pub replica: u64,
+    /// The term of the leader.
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    /// The position of the entry.
+    #[prost(message, optional, tag = "3")]
+    pub position: ::core::option::Option<Position>,
 }
 /// The formation state of the sender. Nodes repeat it until the cluster is formed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -8190,7 +8206,7 @@ pub struct SurveyNodeRequest {
     pub probed: ::prost::alloc::vec::Vec<u64>,
 }
 /// The response to SurveyNodeRequest.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SurveyNodeResponse {
     /// The node's replicas and what it knows about the cluster, encoded like a stored value.
     #[prost(bytes = "bytes", tag = "1")]
@@ -8201,9 +8217,12 @@ pub struct SurveyNodeResponse {
     /// The highest timestamp of the node's replicas.
     #[prost(uint64, tag = "3")]
     pub highest_timestamp: u64,
-    /// The ids of its replicas that lack entries which they have acknowledged, and so do not vote.
+    /// The ids of its replicas that lack entries which they have acknowledged, and so do not stand for election.
     #[prost(uint64, repeated, tag = "4")]
     pub with_lost_entries: ::prost::alloc::vec::Vec<u64>,
+    /// For each of them, the position that a candidate needs for its vote. Empty for nodes up to 0.11.0, which give no vote.
+    #[prost(message, repeated, tag = "5")]
+    pub lost_up_to: ::prost::alloc::vec::Vec<Position>,
 }
 /// A step of a recovery.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -78,7 +78,7 @@ pub struct Inspection {
     pub expiry_overdue: Option<(ShardId, Duration)>,
     /// The free disk space that an overdue merge of the engine's files needs, if the node lacks it.
     pub merge_needs_bytes: Option<u64>,
-    /// The groups whose replica on this node lacks entries that it has acknowledged, and so does not vote.
+    /// The groups whose replica on this node lacks entries that it has acknowledged, and so does not lead.
     pub groups_with_lost_entries: Vec<GroupId>,
 }
 

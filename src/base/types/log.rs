@@ -56,6 +56,15 @@ impl fmt::Display for Position {
     }
 }
 
+/// The last entry that a follower has acknowledged to a leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Acknowledgement {
+    pub replica: ReplicaId,
+    /// The term of the leader. The entry can be of an earlier one.
+    pub term: u64,
+    pub position: Position,
+}
+
 /// The vote of a replica: the candidate or leader that it accepts in a term. Always written as a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vote {

@@ -7,16 +7,31 @@ use std::sync::{Arc, Mutex};
 
 use quorate_api::wire::request::AppendRequest;
 use quorate_base::env::sync::Locked;
-use quorate_base::types::log::Vote;
-use quorate_base::types::{Position, ReplicaId};
+use quorate_base::types::log::{Acknowledgement, Vote};
+use quorate_base::types::{NodeId, Position, ReplicaId};
+
+use crate::raft::Group;
 
 /// Of all followers. It outlives openraft's senders, which are replaced at each change of members.
 #[derive(Default)]
-pub(super) struct Acknowledgements(Mutex<BTreeMap<ReplicaId, Arc<Acknowledged>>>);
+pub(super) struct Acknowledgements(Mutex<BTreeMap<(NodeId, ReplicaId), Arc<Acknowledged>>>);
 
 impl Acknowledgements {
-    pub(super) fn of(&self, follower: ReplicaId) -> Arc<Acknowledged> {
-        Arc::clone(self.0.locked().entry(follower).or_default())
+    pub(super) fn of(&self, node: NodeId, follower: ReplicaId) -> Arc<Acknowledged> {
+        Arc::clone(self.0.locked().entry((node, follower)).or_default())
+    }
+}
+
+impl Group {
+    /// What the replicas of a node have acknowledged to this one, also if it leads no more.
+    pub fn acknowledged_by(&self, node: NodeId) -> Vec<Acknowledgement> {
+        let all = self.inner.network.acknowledgements.0.locked();
+        let of_node = all.iter().filter(|((host, _), _)| *host == node);
+        let known = of_node.filter_map(|(&(_, replica), acknowledged)| {
+            let (term, position) = (*acknowledged.0.locked())?;
+            Some(Acknowledgement { replica, term, position })
+        });
+        known.collect()
     }
 }
 

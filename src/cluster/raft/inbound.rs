@@ -29,9 +29,8 @@ const STALLED_AFTER: Duration = Duration::from_secs(1);
 impl Group {
     /// Handles a vote request.
     pub async fn vote(&self, request: VoteRequest) -> Result<VoteResponse> {
-        if self.has_lost_entries() {
-            let reason =
-                format!("{} has lost entries, and does not vote until it has them again", self.replica());
+        if request.last < self.lost_up_to() {
+            let reason = format!("{} has lost entries that the candidate lacks too", self.replica());
             return Err(Error::unavailable(self.id(), reason));
         }
 

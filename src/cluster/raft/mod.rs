@@ -29,8 +29,8 @@
 //!   openraft's own confirmation is not used, because it cannot share a message between groups.
 //! - **A leader that transfers its leadership proposes nothing more in its term**, so it repeats the request
 //!   until another replica leads, or stands for election itself (`transfer.rs`).
-//! - **A replica that is known to have lost acknowledged entries neither votes nor stands** until it has them
-//!   again (`lost_entries.rs`).
+//! - **A replica that is known to have lost acknowledged entries does not stand**, and votes only for a candidate
+//!   that has them (`lost_entries.rs`).
 //! - **A panic or an error in the state machine ends the process. After a failure of openraft the group is
 //!   reopened** on the same store, a limited number of times, and only after its queued log writes and its
 //!   previous apply task have ended (`supervisor.rs`).
@@ -88,6 +88,7 @@ pub use heartbeats::send_heartbeats;
 pub use lists::HeardLists;
 pub use local_replicas::{LocalReplicas, NoLocalReplicas};
 pub use log_share::LogShare;
+pub use lost_entries::check_acknowledged;
 pub use members::ObservedMembership;
 pub use questions::ReadQuestions;
 pub use replica_creation::DescriptorSource;

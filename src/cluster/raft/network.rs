@@ -78,7 +78,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             route,
             service: self.channel.node(*node),
             held_log: Arc::clone(&self.held_log),
-            acknowledged: self.acknowledgements.of(target),
+            acknowledged: self.acknowledgements.of(*node, target),
             copies: Arc::clone(&self.copies),
             applied: self.applied.clone(),
             snapshot_throttle: Arc::clone(&self.snapshot_throttle),

@@ -8,6 +8,7 @@ use quorate_base::env::files::{Files, hide_from_others};
 use quorate_base::env::rng::Randomness;
 use quorate_base::env::tasks::offload;
 use quorate_base::types::Incarnation;
+use quorate_base::types::log::Acknowledgement;
 use quorate_base::types::node::{Identity, Member};
 use quorate_cluster::node::members::formation_driver::{FormationHandle, Setup};
 use quorate_cluster::node::members::identity::{DataDirectory, IdentityError};
@@ -31,6 +32,8 @@ pub(super) struct Membership {
     pub(super) members: Arc<Members>,
     /// The other nodes have accepted the first introduction, or have not answered.
     pub(super) introductions: Introductions,
+    /// What this node has acknowledged to those that have answered.
+    pub(super) acknowledged: Vec<Acknowledgement>,
     pub(super) directory: DataDirectory,
 }
 
@@ -65,18 +68,21 @@ impl Membership {
         let introductions =
             Introductions::begin(&mut directory, &member, hints, Arc::clone(&members), connection)?;
         formation.introduce(introductions.clone());
-        if let Err(refusal) = introductions.ask().await {
-            directory.remove_last_start()?;
-            return Err(match refusal {
-                CopiedDirectory::Removed(id) if options.auto_join => {
-                    StartError::SetAside(directory.set_aside(id)?)
-                }
-                refusal => refusal.into(),
-            });
-        }
+        let acknowledged = match introductions.ask().await {
+            Ok(acknowledged) => acknowledged,
+            Err(refusal) => {
+                directory.remove_last_start()?;
+                return Err(match refusal {
+                    CopiedDirectory::Removed(id) if options.auto_join => {
+                        StartError::SetAside(directory.set_aside(id)?)
+                    }
+                    refusal => refusal.into(),
+                });
+            }
+        };
 
         let identity = Identity { cluster: formed.cluster, node: member.id, incarnation: member.incarnation };
-        Ok(Membership { identity, member, formed, members, introductions, directory })
+        Ok(Membership { identity, member, formed, members, introductions, acknowledged, directory })
     }
 }
 

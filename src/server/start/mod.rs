@@ -170,6 +170,7 @@ async fn open_node(
         processors: Box::new(move || processors.measure()),
     };
     let stores = assembly.open(&servers.node, tasks).await?;
+    membership.introductions.report_acknowledgements(stores.registry.acknowledged_by());
 
     if let Some(tls) = &process.tls {
         let access = Arc::clone(&servers.node.get().map_err(internal)?.cluster.access);

@@ -66,6 +66,7 @@ impl Storage {
         Boot {
             node: membership.identity.node,
             layout: layout(&membership.formed),
+            acknowledged: membership.acknowledged.clone(),
             directory: membership.directory.path().to_path_buf(),
             wal_directory: membership.directory.wal(),
             engine: self.engine.clone(),

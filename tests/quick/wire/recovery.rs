@@ -1,7 +1,7 @@
 //! The requests of a recovery.
 
 use quorate::types::recovery::{RecoveredShard, RecoveryReport, RecoveryRequest};
-use quorate::types::{KeyRange, NodeId, ReplicaId, ShardId, Timestamp};
+use quorate::types::{KeyRange, NodeId, Position, ReplicaId, ShardId, Timestamp};
 use quorate::wire::request::{
     AdminRequest, InternalRequest, NodeSurvey, Recover, RecoveryRun, RecoveryStep, ReplicaChange, Request,
 };
@@ -54,7 +54,7 @@ pub(super) fn survey(answering: Vec<NodeId>) -> Box<NodeSurvey> {
     Box::new(NodeSurvey {
         answering,
         removed: vec![ReplicaId(4)],
-        with_lost_entries: vec![ReplicaId(7)],
+        with_lost_entries: [(ReplicaId(7), Position { term: 2, index: 9 })].into(),
         highest_bounds: 5,
         highest_timestamp: Timestamp(6),
         ..NodeSurvey::default()

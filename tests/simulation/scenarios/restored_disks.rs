@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::TryStreamExt;
-use quorate::client::kv::{ScanOptions, WriteOptions};
+use quorate::client::kv::{ReadOptions, ScanOptions, WriteOptions};
 use quorate::client::{Admin, Kv};
 use quorate::env::rng::Randomness;
 use quorate::node::changes::merge::MergePlan;
 use quorate::raft::Group;
 use quorate::types::recovery::RecoveryReport;
 use quorate::types::request::ReadKind;
-use quorate::types::{KeyRange, NodeId, Timestamp};
+use quorate::types::{KeyRange, NodeId, Timestamp, Value};
 use quorate::wire::request::Get;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -84,6 +84,77 @@ async fn restore_under_load(cluster: &mut Cluster) -> Vec<String> {
     let items = pages.into_iter().flat_map(|page| page.items);
     let found: BTreeMap<_, _> = items.map(|item| (item.key, item.versioned.version)).collect();
     writes.violations(&found, &RecoveryReport::default(), Timestamp::ZERO)
+}
+
+/// The leader has no majority, so it pauses its heartbeats. A split makes the followers lack a whole replica too.
+#[test]
+fn two_restored_followers_learn_of_their_loss_before_they_vote() {
+    for seed in 1..=SEEDS {
+        in_virtual_time(seed, async {
+            let cluster = &mut Cluster::started(|_| {}, |_| {});
+            cluster.introduce_nodes();
+            restart(cluster, LEADER);
+            let (kv, admin) = clients(cluster, &three_shards(cluster).await);
+            lead_all(cluster, &admin).await;
+            put(&kv, "old").await;
+
+            let images = [ABSENT, RESTORED].map(|node| (node, cluster.image(node)));
+            admin
+                .split_shard(leader_of(cluster, "a").1.reader().descriptor().id, "c".into(), None)
+                .await
+                .unwrap();
+            kv.put("d".into(), "new".into(), WriteOptions::default()).await.unwrap();
+            put(&kv, "new").await;
+            sleep(FAILOVER_MAX).await;
+            for (node, image) in images {
+                kill(cluster, node);
+                cluster.put_back(node, image);
+            }
+            sleep(SETTLED * 4).await;
+            sleep_up_to(5_000).await;
+
+            // The leader answers the introductions, and is then silent for longer than an election takes.
+            [ABSENT, RESTORED].into_iter().for_each(|node| cluster.start(node));
+            wait(FAILOVER_MAX, || cluster.open().len() == NODES.len()).await;
+            cluster.pause(LEADER, true);
+            sleep(SETTLED).await;
+            cluster.pause(LEADER, false);
+
+            sleep(SETTLED).await;
+            for key in ["a", "d"] {
+                assert_eq!(
+                    get(&kv, key).await.unwrap_or_default(),
+                    "new",
+                    "seed {seed}: an acknowledged write is lost"
+                );
+            }
+        });
+    }
+}
+
+#[test]
+fn a_restored_voter_elects_the_restarted_leader_that_has_its_lost_entries() {
+    simulated(async |cluster| {
+        cluster.introduce_nodes();
+        restart(cluster, LEADER);
+        let (kv, admin) = clients(cluster, &three_shards(cluster).await);
+        lead_all(cluster, &admin).await;
+        let image = cluster.image(RESTORED);
+        kill(cluster, ABSENT);
+        put(&kv, "new").await;
+
+        kill(cluster, RESTORED);
+        cluster.put_back(RESTORED, image);
+        cluster.start(RESTORED);
+        wait(PATIENCE, || cluster.opened(RESTORED).is_some()).await;
+        kill(cluster, LEADER);
+        sleep(SETTLED).await;
+        assert!(groups(cluster, RESTORED).iter().any(Group::has_lost_entries));
+
+        cluster.start(LEADER);
+        sleep(SETTLED * 2).await;
+        assert_eq!(get(&kv, "a").await.unwrap(), "new");
+    });
 }
 
 /// No running node knows of the write, so the other two continue without it.
@@ -172,4 +243,13 @@ async fn sleep_up_to(limit_ms: u64) {
 
 async fn put(kv: &Kv, value: &'static str) {
     kv.put("a".into(), value.into(), WriteOptions::default()).await.unwrap();
+}
+
+async fn get(kv: &Kv, key: &'static str) -> Option<Value> {
+    kv.get(key.into(), ReadOptions::default()).await.unwrap().found.map(|found| found.value)
+}
+
+fn restart(cluster: &mut Cluster, node: NodeId) {
+    kill(cluster, node);
+    cluster.start(node);
 }

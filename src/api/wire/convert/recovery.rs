@@ -6,10 +6,11 @@ use serde::de::DeserializeOwned;
 
 use quorate_base::codec::value;
 use quorate_base::types::recovery::{RecoveredShard, RecoveryReport, RecoveryRequest};
-use quorate_base::types::{ClusterId, NodeId, ReplicaId, ShardId, Timestamp};
+use quorate_base::types::{ClusterId, NodeId, Position, ReplicaId, ShardId, Timestamp};
 
 use crate::error::{Error, Result};
 use crate::wire::convert::kv::ForCluster;
+use crate::wire::convert::transport::{position_of, position_out};
 use crate::wire::convert::{at_most, cluster_bytes, decode_cluster_id, decode_range, encode_range, required};
 use crate::wire::proto::v1;
 use crate::wire::request::{NodeSurvey, Recover, RecoveryStep, ReplicaChange};
@@ -93,14 +94,17 @@ pub fn survey_out(survey: &NodeSurvey) -> v1::SurveyNodeResponse {
         survey: encoded(survey),
         highest_bounds: survey.highest_bounds,
         highest_timestamp: survey.highest_timestamp.0,
-        with_lost_entries: survey.with_lost_entries.iter().map(|replica| replica.0).collect(),
+        with_lost_entries: survey.with_lost_entries.keys().map(|replica| replica.0).collect(),
+        lost_up_to: survey.with_lost_entries.values().copied().map(position_out).collect(),
     }
 }
 
 pub fn survey_of(response: v1::SurveyNodeResponse) -> Result<NodeSurvey> {
     let (highest_bounds, highest_timestamp) =
         (response.highest_bounds, Timestamp(response.highest_timestamp));
-    let with_lost_entries = response.with_lost_entries.into_iter().map(ReplicaId).collect();
+    let unreachable = std::iter::repeat(Position { term: u64::MAX, index: u64::MAX });
+    let positions = response.lost_up_to.into_iter().map(position_of).chain(unreachable);
+    let with_lost_entries = response.with_lost_entries.into_iter().map(ReplicaId).zip(positions).collect();
     Ok(NodeSurvey {
         highest_bounds,
         highest_timestamp,

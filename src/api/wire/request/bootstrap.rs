@@ -1,5 +1,6 @@
 //! Requests with which nodes form a cluster or join one. Pure.
 
+use quorate_base::types::log::Acknowledgement;
 use quorate_base::types::node::{JoiningNode, Member, StartId};
 use quorate_base::types::{ClusterId, Incarnation, NodeId};
 
@@ -64,6 +65,8 @@ pub struct Welcome {
     pub objection: Option<Objection>,
     /// The nodes that the responding node knows.
     pub members: Vec<Member>,
+    /// What the replicas of the introduced node have acknowledged to those of the responding one. Only for a dry run.
+    pub acknowledged: Vec<Acknowledgement>,
 }
 
 /// The response to a [`FormRequest`].

@@ -3,6 +3,8 @@
 //! They are sent in the encoding of stored values, so a change of these types needs a new format in `convert/recovery.rs`.
 //! Fields that this encoding skips are sent beside it, where nodes of earlier releases ignore them.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use quorate_base::types::access::StoredAccess;
@@ -42,9 +44,9 @@ pub struct NodeSurvey {
     /// The highest timestamp of its replicas.
     #[serde(skip)]
     pub highest_timestamp: Timestamp,
-    /// Its replicas that lack entries which they have acknowledged, and so do not vote.
+    /// Its replicas that lack entries which they have acknowledged, each with the position that a candidate needs for its vote.
     #[serde(skip)]
-    pub with_lost_entries: Vec<ReplicaId>,
+    pub with_lost_entries: BTreeMap<ReplicaId, Position>,
 }
 
 /// One replica on a surviving node.

@@ -2,10 +2,12 @@
 //! before the node votes, and then every few seconds. This needs no leader, so a cluster whose nodes have all
 //! moved finds its members again. `starts.rs` decides which introductions to accept.
 //!
+//! The answers at a start also say what the node has acknowledged, so that it notices a restored disk (`raft/lost_entries.rs`).
+//!
 //! A node that was down during an upgrade may return with a release that is too old. Its introduction shows that.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -20,6 +22,7 @@ use quorate_api::wire::request::{
 };
 use quorate_base::env::rng::Randomness;
 use quorate_base::env::tasks::TaskResult;
+use quorate_base::types::log::Acknowledgement;
 use quorate_base::types::node::{Member, StartId};
 use quorate_base::types::report::FEATURE_LEVEL_MIN;
 use quorate_base::types::{ClusterId, NodeId};
@@ -90,6 +93,9 @@ impl From<Objection> for CopiedDirectory {
     }
 }
 
+/// Returns what the replicas of a node have acknowledged to those of this one.
+pub type AcknowledgedBy = Box<dyn Fn(NodeId) -> Vec<Acknowledgement> + Send + Sync>;
+
 /// Sends and answers introductions. Cheap to clone.
 #[derive(Clone)]
 pub struct Introductions {
@@ -105,6 +111,8 @@ struct Shared {
     members: Arc<Members>,
     identity: IdentityCell,
     channel: Arc<dyn Channel>,
+    /// Set when the replicas are open.
+    acknowledged_by: OnceLock<AcknowledgedBy>,
 }
 
 impl std::fmt::Debug for Introductions {
@@ -158,7 +166,14 @@ impl Introductions {
         members: Arc<Members>,
         (identity, channel): (IdentityCell, Arc<dyn Channel>),
     ) -> Introductions {
-        Introductions { shared: Arc::new(Shared { own, token, hints, members, identity, channel }) }
+        let shared =
+            Shared { own, token, hints, members, identity, channel, acknowledged_by: OnceLock::new() };
+        Introductions { shared: Arc::new(shared) }
+    }
+
+    /// From now on tells starting nodes what they have acknowledged.
+    pub fn report_acknowledgements(&self, acknowledged_by: AcknowledgedBy) {
+        assert!(self.shared.acknowledged_by.set(acknowledged_by).is_ok(), "the replicas are opened once");
     }
 
     /// Answers another node's introduction. May first have to call the node's old address. Cancel-safe: the
@@ -172,12 +187,19 @@ impl Introductions {
         let Shared { own, members, .. } = &*self.shared;
         let knows_all =
             request.introduction.as_ref().is_some_and(|it| it.addresses_hash == members.addresses_hash());
-        Welcome { from: own.clone(), objection, members: if knows_all { Vec::new() } else { members.list() } }
+        let members = if knows_all { Vec::new() } else { members.list() };
+
+        let starting = request.introduction.as_ref().filter(|it| it.dry_run && it.cluster == own.cluster);
+        let acknowledged = match (starting, self.shared.acknowledged_by.get()) {
+            (Some(starting), Some(acknowledged_by)) => acknowledged_by(starting.member.id),
+            _ => Vec::new(),
+        };
+        Welcome { from: own.clone(), objection, members, acknowledged }
     }
 
     /// Checks with all reachable nodes whether this process may run as the node. Changes nothing, except that it
-    /// records a removal.
-    pub async fn ask(&self) -> Result<(), CopiedDirectory> {
+    /// records a removal. Returns what this node has acknowledged to them.
+    pub async fn ask(&self) -> Result<Vec<Acknowledgement>, CopiedDirectory> {
         match self.shared.members.was_removed() {
             true => Err(CopiedDirectory::Removed(self.shared.own.member.id)),
             false => self.shared.round(true).await,
@@ -201,16 +223,17 @@ impl Introductions {
 
 impl Shared {
     /// Introduces this node to all known members, and then to the members that those report.
-    async fn round(&self, dry_run: bool) -> Result<(), CopiedDirectory> {
+    async fn round(&self, dry_run: bool) -> Result<Vec<Acknowledgement>, CopiedDirectory> {
         let known = self.members.list();
         let own = Introduction { dry_run, addresses_hash: hash_addresses(known.iter()), ..self.own.clone() };
         let mut due: BTreeSet<String> = known.into_iter().map(|member| member.node_address).collect();
         due.extend(self.hints.iter().cloned());
         let mut contacted = BTreeSet::from([self.own.member.node_address.clone()]);
+        let mut acknowledged = Vec::new();
         loop {
             due.retain(|address| !contacted.contains(address));
             if due.is_empty() {
-                return Ok(());
+                return Ok(acknowledged);
             }
             let another_process_answers = due.iter().map(|address| self.introduce_at(address, own.clone()));
             let another_process_answers = join_all(another_process_answers).await;
@@ -219,6 +242,7 @@ impl Shared {
                 if let Some(objection) = welcome.objection {
                     return Err(self.obey(objection.into()).await);
                 }
+                acknowledged.extend(welcome.acknowledged);
                 let others = welcome.members.into_iter();
                 let others = others.filter(|member| member.id != self.own.member.id);
                 due.extend(others.map(|member| member.node_address));

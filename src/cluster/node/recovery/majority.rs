@@ -32,13 +32,13 @@ pub(super) fn intact_groups(surveys: &Surveys) -> BTreeMap<ShardId, &SurveyedRep
 
 fn can_win(candidate: &SurveyedReplica, group: &[&SurveyedReplica], surveys: &Surveys) -> bool {
     let grants = |voter: &&Replica| match group.iter().find(|found| found.replica == **voter) {
-        Some(found) => !surveys.has_lost_entries(found.replica) && found.last <= candidate.last,
+        Some(found) => found.last.max(surveys.lost_up_to(found.replica)) <= candidate.last,
         // The node has not applied the split yet, or creates the replica when it is asked for its vote.
         None => surveys.0.get(&voter.node).is_some_and(|survey| !survey.removed.contains(&voter.id)),
     };
     let is_voter = candidate.voters.iter().flatten().any(|voter| *voter == candidate.replica);
     let has_majority = |voters: &Vec<Replica>| voters.iter().filter(grants).count() * 2 > voters.len();
-    let may_stand = candidate.is_usable && !surveys.has_lost_entries(candidate.replica);
+    let may_stand = candidate.is_usable && surveys.lost_up_to(candidate.replica).is_none();
     may_stand && is_voter && candidate.voters.iter().all(has_majority)
 }
 

@@ -8,7 +8,7 @@ use quorate_base::injected::is_injected;
 use quorate_base::types::keyspace::{Definition, Keyspace};
 use quorate_base::types::node::Member;
 use quorate_base::types::shard::{Replica, ShardDescriptor};
-use quorate_base::types::{NodeId, Timestamp};
+use quorate_base::types::{NodeId, Position, Timestamp};
 
 /// The surveys by node. They were not made at one moment.
 #[derive(Debug, Clone, Default)]
@@ -23,9 +23,9 @@ impl Surveys {
         self.0.values().flat_map(|survey| &survey.replicas)
     }
 
-    /// Whether a replica lacks entries that it has acknowledged, and so does not vote.
-    pub(super) fn has_lost_entries(&self, replica: Replica) -> bool {
-        self.0.get(&replica.node).is_some_and(|survey| survey.with_lost_entries.contains(&replica.id))
+    /// If a replica lacks entries that it has acknowledged, the position that a candidate needs for its vote.
+    pub(super) fn lost_up_to(&self, replica: Replica) -> Option<Position> {
+        self.0.get(&replica.node)?.with_lost_entries.get(&replica.id).copied()
     }
 
     pub(super) fn fences(&self) -> impl Iterator<Item = &Fence> {

@@ -219,10 +219,11 @@ impl Survivor {
         let removed =
             wal.replicas().into_iter().filter(|known| known.removed).map(|known| known.id).collect();
         let timestamps = registry.shards().into_iter().map(|replica| replica.reader().last_timestamp());
-        let with_lost_entries = registry.groups().into_iter().filter(Group::has_lost_entries);
+        let groups = registry.groups().into_iter();
+        let with_lost_entries = groups.filter_map(|group| Some((group.replica(), group.lost_up_to()?)));
         Ok(NodeSurvey {
             removed,
-            with_lost_entries: with_lost_entries.map(|group| group.replica()).collect(),
+            with_lost_entries: with_lost_entries.collect(),
             replicas: registry.groups().iter().filter_map(|group| self.replica(group)).collect(),
             members,
             answering: Vec::new(),

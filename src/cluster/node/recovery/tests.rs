@@ -99,11 +99,15 @@ fn a_shard_with_a_majority_keeps_its_keys() {
 }
 
 #[test]
-fn a_voter_that_has_lost_entries_is_part_of_no_majority() {
+fn a_voter_that_has_lost_entries_counts_only_for_a_candidate_that_has_them() {
     let voter = |node| found(1, node, ("-", 1), &[1, 2, 3]);
     let mut surveys = surveys(vec![longer(voter(1)), voter(2)]);
     assert_eq!(shown(&surveys), "");
-    surveys.0.get_mut(&NodeId(2)).unwrap().with_lost_entries.push(replica(1, 2).id);
+    let last = longer(voter(1)).last.unwrap();
+    surveys.0.get_mut(&NodeId(2)).unwrap().with_lost_entries.insert(replica(1, 2).id, last);
+    assert_eq!(shown(&surveys), "");
+    let beyond = Position { index: last.index + 1, ..last };
+    surveys.0.get_mut(&NodeId(2)).unwrap().with_lost_entries.insert(replica(1, 2).id, beyond);
     assert_eq!(shown(&surveys), "r11 keeps [[, ∞)], r12 is discarded");
 }
 

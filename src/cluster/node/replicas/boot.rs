@@ -6,7 +6,7 @@
 //! If the node had replicas before and its log does not have them, the log was lost. The node could then vote
 //! twice in one term, so it does not start, and the error describes how to replace it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +24,7 @@ use quorate_base::env::files::Files;
 use quorate_base::env::tasks::{TaskSet, offload, spawn_on};
 use quorate_base::env::throttle::SnapshotThrottle;
 use quorate_base::injected::is_injected;
+use quorate_base::types::log::Acknowledgement;
 use quorate_base::types::{NodeId, Position, ReplicaId};
 use quorate_storage::engine::{Engine, EngineError};
 use quorate_storage::machine::{MachineError, Membership};
@@ -88,6 +89,8 @@ pub struct Boot {
     pub node: NodeId,
     /// The initial state of the cluster.
     pub layout: InitialLayout,
+    /// What the node has acknowledged before this start, as far as other nodes have said.
+    pub acknowledged: Vec<Acknowledgement>,
     /// The data directory.
     pub directory: PathBuf,
     /// The directory of the log.
@@ -188,8 +191,11 @@ impl Boot {
             stop.run_until_cancelled(asking).await;
             Ok(())
         });
+        // Sorted, so that the highest one of each replica stays.
+        let acknowledged = BTreeSet::from_iter(&self.acknowledged).into_iter().map(|it| (it.replica, *it));
         let opener = Opener {
             stores,
+            acknowledged: Arc::new(acknowledged.collect()),
             channel: Arc::clone(&self.channel),
             clock: clock.clone(),
             flush: checkpoints.as_flush(),
@@ -515,6 +521,7 @@ mod tests {
         let boot = Boot {
             changes: ChangeLimits::default(),
             collectors: 1,
+            acknowledged: Vec::new(),
             node: NodeId(node),
             layout: InitialLayout {
                 members: Vec::new(),

@@ -13,6 +13,7 @@
 //! its row is deleted, the engine is flushed, and then the log records the removal permanently. After a crash
 //! in between, the next start completes this.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::runtime::Handle;
@@ -23,7 +24,8 @@ use quorate_api::wire::request::Channel;
 use quorate_base::env::disk_reads::DiskReads;
 use quorate_base::env::tasks::{TaskSet, offload, spawn_on};
 use quorate_base::env::throttle::SnapshotThrottle;
-use quorate_base::types::log::Vote;
+use quorate_base::injected::is_injected;
+use quorate_base::types::log::{Acknowledgement, Vote};
 use quorate_base::types::shard::{ShardDescriptor, SplitOrigin};
 use quorate_base::types::{GroupId, KeyRange, Position, ReplicaId};
 use quorate_storage::engine::{Engine, EngineError};
@@ -126,6 +128,9 @@ impl OtherReplicas for ReplicaStores {
 #[derive(Clone)]
 pub struct Opener {
     pub stores: ReplicaStores,
+    /// What replicas have acknowledged before the start of the node. A restored disk can lack some of them, which a split or a
+    /// leader creates again later.
+    pub acknowledged: Arc<BTreeMap<ReplicaId, Acknowledgement>>,
     /// Connections to other nodes.
     pub channel: Arc<dyn Channel>,
     /// The clock for timestamps.
@@ -371,6 +376,13 @@ impl Opener {
                 (id, Box::new(machine), Reader::Shard(reader))
             }
         };
+        if let Some(acknowledged) = self.acknowledged.get(&ready.replica)
+            && !is_injected("start-forgets-acknowledged")
+        {
+            let applied = machine.applied().position;
+            raft::check_acknowledged(id, &ready.log, applied, *acknowledged).await?;
+        }
+
         let opening = Opening {
             group: id,
             replica: ready.replica,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-use std::sync::RwLock;
+use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -14,6 +14,7 @@ use quorate_base::types::shard::{Epoch, ShardDescriptor};
 use quorate_base::types::{GroupId, Key, KeyRange, ReplicaId, ShardId};
 use quorate_storage::machine::Membership;
 
+use crate::node::members::introductions::AcknowledgedBy;
 use crate::node::replicas::replica::Replica;
 use crate::placement::PlacementReader;
 use crate::raft::Group;
@@ -222,6 +223,15 @@ impl Registry {
     /// All groups, ordered by id.
     pub fn groups(&self) -> Vec<Group> {
         self.read().groups.values().cloned().collect()
+    }
+
+    /// For the answers to introductions. It does not keep the replicas alive.
+    pub fn acknowledged_by(self: &Arc<Self>) -> AcknowledgedBy {
+        let registry = Arc::downgrade(self);
+        Box::new(move |node| {
+            let groups = registry.upgrade().map(|registry| registry.groups()).unwrap_or_default();
+            groups.iter().flat_map(|group| group.acknowledged_by(node)).collect()
+        })
     }
 
     /// All replicas of shards, ordered by the shards' first keys.

@@ -149,7 +149,7 @@ fn lost_entries(seen: &Observations, node: NodeId) -> Option<Finding> {
         nodes: vec![node],
         summary: format!("{} has lost writes that it had acknowledged, as after a restore of its disk.", seen.name(node)),
         evidence: format!(
-            "It does not vote in {} until a leader has sent them again.",
+            "In {}, it votes only for a node that has them, until a leader has sent them again.",
             named(groups.iter().map(ToString::to_string).collect())
         ),
         next_step: "Start all other nodes, and stop none. If they are lost permanently, see `quorate recover --help`."

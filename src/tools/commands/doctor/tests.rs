@@ -558,7 +558,7 @@ fn a_disk_without_room_for_a_merge_names_the_missing_space() {
 fn a_node_that_has_lost_acknowledged_entries_is_named() {
     let expected = "\
 1. beta has lost writes that it had acknowledged, as after a restore of its disk.
-   It does not vote in s1 until a leader has sent them again.
+   In s1, it votes only for a node that has them, until a leader has sent them again.
    Start all other nodes, and stop none. If they are lost permanently, see `quorate recover --help`.
 ";
     assert_eq!(output(|round, _| round.on(2).groups_with_lost_entries = vec![SHARD.group()]), expected);

@@ -2,10 +2,12 @@
 
 use bytes::Bytes;
 
+use quorate_base::types::log::Acknowledgement;
 use quorate_base::types::node::StartId;
-use quorate_base::types::{ClusterId, Incarnation};
+use quorate_base::types::{ClusterId, Incarnation, ReplicaId};
 
 use crate::error::Result;
+use crate::wire::convert::transport::{position_of, position_out};
 use crate::wire::convert::{cluster, optional_sixteen, required, sixteen, sixteen_bytes};
 use crate::wire::proto::v1;
 use crate::wire::request::{FormRequest, FormResponse, InitialNode, Introduction, Objection, Welcome};
@@ -63,6 +65,7 @@ fn encode_welcome(welcome: Welcome) -> v1::Welcome {
         from: Some(encode_introduction(welcome.from)),
         objection,
         members: welcome.members.into_iter().map(cluster::encode_member).collect(),
+        acknowledged: welcome.acknowledged.into_iter().map(encode_acknowledgement).collect(),
     }
 }
 
@@ -79,7 +82,19 @@ fn decode_welcome(welcome: v1::Welcome) -> Result<Welcome> {
         from: decode_introduction(required("welcome.from", welcome.from)?)?,
         objection: objection.transpose()?,
         members: members.collect::<Result<_>>()?,
+        acknowledged: welcome.acknowledged.into_iter().map(decode_acknowledgement).collect::<Result<_>>()?,
     })
+}
+
+fn encode_acknowledgement(
+    Acknowledgement { replica, term, position }: Acknowledgement,
+) -> v1::Acknowledgement {
+    v1::Acknowledgement { replica: replica.0, term, position: Some(position_out(position)) }
+}
+
+fn decode_acknowledgement(message: v1::Acknowledgement) -> Result<Acknowledgement> {
+    let position = position_of(required("acknowledged.position", message.position)?);
+    Ok(Acknowledgement { replica: ReplicaId(message.replica), term: message.term, position })
 }
 
 pub fn formed_out(response: FormResponse) -> v1::FormResponse {

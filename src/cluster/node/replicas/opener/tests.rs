@@ -49,6 +49,7 @@ pub(in crate::node) fn opener(directory: &std::path::Path, engine: &Arc<dyn Engi
             slots: Slots::open(Arc::clone(engine)).unwrap(),
             registry: Arc::default(),
         },
+        acknowledged: Arc::default(),
         channel: Arc::new(NoNetwork),
         clock: ClusterClock::new(
             NodeId(1),
