@@ -4619,6 +4619,9 @@ pub struct InspectResponse {
     /// The shards whose replica on this node lacks entries that it has acknowledged, and so does not lead. 0 is placement.
     #[prost(uint64, repeated, tag = "40")]
     pub shards_with_lost_entries: ::prost::alloc::vec::Vec<u64>,
+    /// The shards whose replica on this node is quarantined, or was so in the last hour. 0 is placement.
+    #[prost(uint64, repeated, tag = "41")]
+    pub rebuilt_shards: ::prost::alloc::vec::Vec<u64>,
     /// Up to 100 connected certificates that have all keys because they belong to no user.
     #[prost(message, repeated, tag = "45")]
     pub certified: ::prost::alloc::vec::Vec<CertificateNames>,

@@ -80,6 +80,8 @@ pub struct Inspection {
     pub merge_needs_bytes: Option<u64>,
     /// The groups whose replica on this node lacks entries that it has acknowledged, and so does not lead.
     pub groups_with_lost_entries: Vec<GroupId>,
+    /// The groups whose replica on this node is quarantined, or was so in the last hour.
+    pub rebuilt_groups: Vec<GroupId>,
 }
 
 /// The writes that have keys in the same shards. They are estimated from a sample.

@@ -4,6 +4,7 @@
 //! row that holds the applied position.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, RwLock};
 
 use bytes::Bytes;
@@ -14,12 +15,14 @@ use quorate_base::codec::{layout, value};
 use quorate_base::types::access::StoredAccess;
 use quorate_base::types::log::{LogEntry, Payload};
 use quorate_base::types::placement::PlacementCommand;
-use quorate_base::types::{Position, ReplicaId};
+use quorate_base::types::shard::{HashAtPosition, RollingHash};
+use quorate_base::types::{Position, ReplicaId, ShardId};
 use quorate_storage::engine::{Batch, Engine};
 use quorate_storage::machine::{
     Applied, MachineError, Prerequisite, Received, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReceiver, SnapshotSink,
     SnapshotSource, StateMachine,
 };
+use quorate_storage::shard::{Quarantined, quarantine};
 
 use crate::placement::state::PlacementState;
 
@@ -205,17 +208,23 @@ pub fn decode_state(bytes: &[u8]) -> Result<PlacementState, MachineError> {
     }
 }
 
+/// Whether another replica has computed its [`PlacementReader::hash`] in the format of this release.
+pub fn is_comparable(hash: &HashAtPosition) -> bool {
+    hash.rolling_hash.0 >> 32 == u64::from(STATE_FORMAT)
+}
+
 /// One replica of placement's state.
 pub struct PlacementMachine {
     engine: Arc<dyn Engine>,
     replica: ReplicaId,
-    current: Arc<RwLock<Current>>,
+    reader: PlacementReader,
 }
 
 /// Reads placement's state while the state machine continues to apply entries.
 #[derive(Clone)]
 pub struct PlacementReader {
     current: Arc<RwLock<Current>>,
+    is_quarantined: Arc<AtomicBool>,
 }
 
 impl PlacementReader {
@@ -229,6 +238,18 @@ impl PlacementReader {
         self.get().applied
     }
 
+    /// Whether the state differs from that of the other replicas. The replica must not lead, and is rebuilt.
+    pub fn is_quarantined(&self) -> bool {
+        self.is_quarantined.load(Ordering::SeqCst)
+    }
+
+    /// A hash of the state, unless the replica is empty. It costs as much as applying an entry.
+    pub fn hash(&self) -> Option<HashAtPosition> {
+        let Current { applied, state, .. } = self.get();
+        let hash = (u64::from(STATE_FORMAT) << 32) | u64::from(crc32c::crc32c(&encode_state(&state)));
+        Some(HashAtPosition { position: applied.position?, rolling_hash: RollingHash(hash) })
+    }
+
     fn get(&self) -> Current {
         self.current.read().expect("no holder of the lock panics").clone()
     }
@@ -240,22 +261,22 @@ impl PlacementMachine {
         engine: Arc<dyn Engine>,
         replica: ReplicaId,
     ) -> Result<Option<PlacementMachine>, MachineError> {
-        let current = Current::read(&*engine, replica)?;
-        Ok(current.map(|current| PlacementMachine {
-            engine,
-            replica,
-            current: Arc::new(RwLock::new(current)),
-        }))
+        let Some(current) = Current::read(&*engine, replica)? else {
+            return Ok(None);
+        };
+        let is_quarantined = Arc::new(AtomicBool::new(quarantine::is_marked(&*engine, replica)?));
+        let reader = PlacementReader { current: Arc::new(RwLock::new(current)), is_quarantined };
+        Ok(Some(PlacementMachine { engine, replica, reader }))
     }
 
     /// A handle for readers. It stays valid while entries are applied.
     pub fn reader(&self) -> PlacementReader {
-        PlacementReader { current: self.current.clone() }
+        self.reader.clone()
     }
 
     fn write(&mut self, mut next: Current) -> Result<(), MachineError> {
         self.engine.write(next.batch(self.replica))?;
-        *self.current.write().expect("no holder of the lock panics") = next;
+        *self.reader.current.write().expect("no holder of the lock panics") = next;
         Ok(())
     }
 }
@@ -300,12 +321,20 @@ impl StateMachine for PlacementMachine {
         let payloads = encoded.chunks(SNAPSHOT_CHUNK_BYTES_MAX - FRAME_BYTES);
         let mut chunks: VecDeque<Bytes> =
             payloads.map(|payload| writer.frame(FrameKind::Pairs, payload)).collect();
-        chunks.push_back(writer.frame(FrameKind::End, &[]));
+        // The receiver refuses a snapshot without an end.
+        if !self.reader.is_quarantined() {
+            chunks.push_back(writer.frame(FrameKind::End, &[]));
+        }
         Ok(Box::new(Source { applied: current.applied, chunks }))
     }
 
     fn collect(&mut self) -> Result<bool, MachineError> {
         Ok(false)
+    }
+
+    fn quarantine_diverged(&mut self) -> Result<(), MachineError> {
+        self.reader.is_quarantined.store(true, Ordering::SeqCst);
+        quarantine::mark(&*self.engine, Quarantined { replica: self.replica, shard: ShardId::PLACEMENT })
     }
 
     fn receiver(&self) -> Box<dyn SnapshotReceiver> {
@@ -453,6 +482,13 @@ mod tests {
         assert_eq!(behind.applied().position.unwrap().index, 1);
         behind.apply(&entries).unwrap();
         assert_eq!(behind.reader().state(), first.reader().state());
+    }
+
+    #[test]
+    fn a_quarantine_survives_a_restart() {
+        let engine = seeded();
+        machine(&engine).quarantine_diverged().unwrap();
+        assert!(machine(&engine).reader().is_quarantined());
     }
 
     #[test]

@@ -57,6 +57,12 @@ impl Group {
             group = %self.id(), replica = %self.replica(), %applied,
             "the group has lost entries that this replica has applied; the disk of another voter was probably restored"
         );
+        self.quarantine().await;
+    }
+
+    /// Marks the state of the replica as different from that of the others, so that the replica is rebuilt.
+    pub async fn quarantine(&self) {
+        self.refuse_leadership();
         let hosted = Arc::clone(&self.inner.hosted);
         // An error ends the process.
         let _ = offload(move || hosted.on_machine(|machine| machine.quarantine_diverged())).await;

@@ -76,6 +76,7 @@ async fn inspect_here(host: &Host, shard: Option<ShardId>) -> Inspection {
     let groups = host.replicas.registry.groups();
     inspection.groups_with_lost_entries =
         groups.iter().filter(|group| group.has_lost_entries()).map(Group::id).collect();
+    inspection.rebuilt_groups = host.replicas.checks.rebuilt();
     inspection.times_deposed = times_deposed(groups.iter().flat_map(Group::deposition_ages).collect());
     inspection.copies = replicas.iter().flat_map(|replica| replica.group().copies()).collect();
     let replicas = busiest_first(replicas);

@@ -75,10 +75,8 @@ pub trait StateMachine: Send + 'static {
     /// calls it between entries.
     fn collect(&mut self) -> Result<bool, MachineError>;
 
-    /// The state has entries that the group has replaced. A shard stops serving it, and its replica is rebuilt.
-    fn quarantine_diverged(&mut self) -> Result<(), MachineError> {
-        Ok(())
-    }
+    /// The state has entries that the group has replaced. The replica stops serving it, and is rebuilt.
+    fn quarantine_diverged(&mut self) -> Result<(), MachineError>;
 
     /// Receives snapshots while the state machine continues.
     fn receiver(&self) -> Box<dyn SnapshotReceiver>;

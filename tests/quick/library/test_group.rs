@@ -387,6 +387,10 @@ struct CheckedMachine {
 }
 
 impl StateMachine for CheckedMachine {
+    fn quarantine_diverged(&mut self) -> Result<(), MachineError> {
+        panic!("the group has replaced an applied entry")
+    }
+
     fn applied(&self) -> Applied {
         self.machine.applied()
     }

@@ -9,18 +9,21 @@ use quorate::client::{Admin, Kv};
 use quorate::env::rng::Randomness;
 use quorate::node::changes::merge::MergePlan;
 use quorate::raft::Group;
+use quorate::types::keyspace::{Keyspace, Layout};
+use quorate::types::overview::Arrangement;
 use quorate::types::recovery::RecoveryReport;
 use quorate::types::request::ReadKind;
-use quorate::types::{KeyRange, NodeId, Timestamp, Value};
-use quorate::wire::request::Get;
+use quorate::types::{GroupId, KeyRange, NodeId, Timestamp, Value};
+use quorate::wire::request::{AdminRequest, Call, Get};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::contention::{SETTLED, leader_of, three_shards};
-use crate::levels::simulated;
+use crate::levels::{simulated, simulated_with};
 use crate::simulation::bank;
 use crate::simulation::cluster::Cluster;
 use crate::simulation::fault::Plan;
 use crate::simulation::ledger::Ledger;
+use crate::simulation::net::CLIENTS;
 use crate::simulation::run::in_virtual_time;
 use crate::time_limits::{FAILOVER_MAX, NODES, PATIENCE, clients, kill, target, wait};
 
@@ -194,6 +197,65 @@ fn a_replica_with_entries_that_the_group_has_lost_answers_no_read() {
             |group: &Group| group.id() == former.group().id() && group.replica() != former.group().replica();
         wait(PATIENCE, || groups(cluster, LEADER).iter().any(is_rebuilt)).await;
     });
+}
+
+/// If the others use the term of the lost entries again, only a comparison of the states shows the difference.
+#[test]
+fn a_replica_of_placement_with_changes_that_the_group_has_lost_is_rebuilt() {
+    for uses_term_again in [false, true] {
+        // A snapshot would replace the state.
+        let keep_log = |plan: &mut Plan| plan.sizes.entries_kept = 10_000;
+        simulated_with(keep_log, async |cluster| {
+            let (_, admin) = clients(cluster, &three_shards(cluster).await);
+            let placement =
+                |cluster: &Cluster| cluster.opened(LEADER)?.registry.group(GroupId::Placement).ok();
+            let first = if uses_term_again { RESTORED } else { LEADER };
+            admin.transfer_leader(GroupId::Placement, Some(first), None).await.unwrap();
+            sleep(FAILOVER_MAX).await;
+            let former = placement(cluster).unwrap().replica();
+
+            let image = cluster.image(RESTORED);
+            kill(cluster, ABSENT);
+            admin.transfer_leader(GroupId::Placement, Some(LEADER), None).await.unwrap();
+            sleep(FAILOVER_MAX).await;
+            add_entries(&admin, 12).await;
+            // Until a checkpoint has the changes.
+            sleep(SETTLED).await;
+            [RESTORED, LEADER].into_iter().for_each(|node| kill(cluster, node));
+            cluster.put_back(RESTORED, image);
+            [ABSENT, RESTORED].into_iter().for_each(|node| cluster.start(node));
+            sleep(SETTLED).await;
+            admin.arrange(Arrangement::CreateKeyspace(later()), None).await.unwrap();
+            add_entries(&admin, if uses_term_again { 30 } else { 0 }).await;
+
+            cluster.start(LEADER);
+            wait(PATIENCE, || placement(cluster).is_some_and(|group| group.replica() != former)).await;
+            sleep(SETTLED).await;
+            admin.transfer_leader(GroupId::Placement, Some(LEADER), None).await.unwrap();
+            wait(PATIENCE, || placement(cluster).is_some_and(|group| group.leading().is_ok())).await;
+            assert!(admin.keyspaces(None).await.unwrap().iter().any(|known| known.keyspace == later()));
+
+            let inspect = Call {
+                request: AdminRequest::inspect(Default::default()),
+                deadline: PATIENCE,
+                forwarded: false,
+                cluster: None,
+            };
+            let inspection = cluster.net.channel(CLIENTS).node(LEADER).ask(inspect).await.unwrap();
+            assert_eq!(inspection.rebuilt_groups, [GroupId::Placement]);
+        });
+    }
+}
+
+fn later() -> Keyspace {
+    Keyspace::new("later".parse().unwrap(), None, Layout::Ordered).unwrap()
+}
+
+/// Adds entries to the log of placement.
+async fn add_entries(admin: &Admin, count: usize) {
+    for _ in 0..count {
+        admin.arrange(Arrangement::SetPaused(true), None).await.unwrap();
+    }
 }
 
 /// The leader of the absorbed shard has ended, so it cannot send the lost entries again.

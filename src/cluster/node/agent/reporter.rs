@@ -22,7 +22,7 @@ use quorate_base::types::node::{Member, Role};
 use quorate_base::types::report::{DiskState, FEATURE_LEVEL, NodeReport, Report, Usage};
 use quorate_base::types::rule::Labels;
 use quorate_base::types::shard::ShardDescriptor;
-use quorate_base::types::{NodeId, ShardId};
+use quorate_base::types::{GroupId, NodeId, ReplicaId, ShardId};
 use quorate_storage::wal::SyncStats;
 
 use crate::node::agent::fitness::FitnessTable;
@@ -103,6 +103,8 @@ pub struct Reporter {
     apply_times: ApplyTimes,
     /// The number of the last change that this node has received from placement.
     since: u64,
+    /// This node's last replica of placement.
+    placement_replica: Option<ReplicaId>,
 }
 
 impl Reporter {
@@ -129,6 +131,7 @@ impl Reporter {
             led_shards: LedShards::default(),
             apply_times: ApplyTimes::default(),
             since: 0,
+            placement_replica: None,
         }
     }
 
@@ -170,6 +173,12 @@ impl Reporter {
     async fn round(&mut self) -> Result<Standing> {
         if let Some(placement) = self.registry.placement() {
             self.members.roster().learn(&placement.state()).await;
+        }
+        // The replica may have been rebuilt because placement has lost changes. Their numbers are then used again.
+        if let Ok(group) = self.registry.group(GroupId::Placement)
+            && self.placement_replica.replace(group.replica()).is_some_and(|last| last != group.replica())
+        {
+            self.since = 0;
         }
         self.placement.remove_forgotten(self.members.list()).await?;
 

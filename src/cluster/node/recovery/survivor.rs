@@ -3,7 +3,7 @@
 //! One task handles the requests in their order. So a step is completed also if its coordinator has ended, and a survey never
 //! sees half of one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -220,10 +220,17 @@ impl Survivor {
             wal.replicas().into_iter().filter(|known| known.removed).map(|known| known.id).collect();
         let timestamps = registry.shards().into_iter().map(|replica| replica.reader().last_timestamp());
         let groups = registry.groups().into_iter();
-        let with_lost_entries = groups.filter_map(|group| Some((group.replica(), group.lost_up_to()?)));
+        let mut with_lost_entries: BTreeMap<_, _> =
+            groups.filter_map(|group| Some((group.replica(), group.lost_up_to()?))).collect();
+        // It cannot win an election. But it stays usable, since a recovery needs some state of placement.
+        if registry.placement().is_some_and(|placement| placement.is_quarantined())
+            && let Ok(group) = registry.group(GroupId::Placement)
+        {
+            with_lost_entries.entry(group.replica()).or_default();
+        }
         Ok(NodeSurvey {
             removed,
-            with_lost_entries: with_lost_entries.collect(),
+            with_lost_entries,
             replicas: registry.groups().iter().filter_map(|group| self.replica(group)).collect(),
             members,
             answering: Vec::new(),

@@ -178,7 +178,7 @@ enum Reader {
 impl Reader {
     fn is_quarantined(&self) -> bool {
         match self {
-            Reader::Placement(_) => false,
+            Reader::Placement(reader) => reader.is_quarantined(),
             Reader::Shard(reader) => reader.is_quarantined(),
         }
     }

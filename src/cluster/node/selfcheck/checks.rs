@@ -1,16 +1,19 @@
 //! Answers checks of the replicas on this node, and quarantines them.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tokio::time::Instant;
 use tracing::error;
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{Check, CheckResult, HashedRange, ReplicaName};
 use quorate_base::codec::layout;
+use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::offload;
 use quorate_base::telemetry::metrics;
-use quorate_base::types::{GroupId, ReplicaId};
+use quorate_base::types::{GroupId, ReplicaId, ShardId};
 use quorate_storage::engine::{Batch, Engine};
 use quorate_storage::machine::MachineError;
 use quorate_storage::shard::{Quarantined, ReadError, quarantine};
@@ -24,6 +27,8 @@ use crate::raft::Flush;
 
 /// The pause before a replica is asked again for the hash of a page.
 pub(super) const PAGE_PAUSE: Duration = Duration::from_millis(200);
+/// How long `doctor` names a replica after it was rebuilt.
+const REPORTED_FOR: Duration = Duration::from_secs(3_600);
 
 /// Checks the replicas on this node. Clones share the state.
 #[derive(Clone)]
@@ -32,6 +37,8 @@ pub struct Checks {
     engine: Arc<dyn Engine>,
     flush: Flush,
     pub(super) pace: Pace,
+    /// When each group was last seen with a quarantined replica.
+    last_quarantined: Arc<Mutex<BTreeMap<GroupId, Instant>>>,
 }
 
 impl Checks {
@@ -42,6 +49,7 @@ impl Checks {
             engine: stores.engine(),
             flush: stores.checkpoints.as_flush(),
             pace: Pace::default(),
+            last_quarantined: Arc::default(),
         }
     }
 
@@ -51,6 +59,9 @@ impl Checks {
     /// `NotFound` if the replica is not on this node; `Unavailable` if it cannot answer for the requested
     /// position; `Overloaded` if the node cannot hash a page soon.
     pub async fn check(&self, name: ReplicaName, check: Check) -> Result<CheckResult> {
+        if name.shard == ShardId::PLACEMENT {
+            return self.check_placement(name.replica, check).await;
+        }
         let Some(replica) = self.serving(name)? else {
             return Ok(CheckResult::Quarantined);
         };
@@ -59,6 +70,32 @@ impl Checks {
             Check::RangeHash(page) => self.hash(name, page).await,
             Check::Quarantine => {
                 self.quarantine(&replica).await?;
+                Ok(CheckResult::Quarantined)
+            }
+        }
+    }
+
+    async fn check_placement(&self, replica: ReplicaId, check: Check) -> Result<CheckResult> {
+        let group = self.registry.group(GroupId::Placement)?;
+        let Some(reader) = self.registry.placement().filter(|_| group.replica() == replica) else {
+            return Err(Error::NotFound { what: format!("{replica} of {}", group.id()) });
+        };
+        if reader.is_quarantined() {
+            return Ok(CheckResult::Quarantined);
+        }
+
+        match check {
+            Check::RollingHashes => {
+                let hash = offload(move || reader.hash()).await;
+                let hash =
+                    hash.ok_or_else(|| Error::unavailable(group.id(), "the replica is still being filled"))?;
+                Ok(CheckResult::RollingHashes(vec![hash]))
+            }
+            Check::RangeHash(_) => Err(Error::invalid("check", "placement has no keys")),
+            Check::Quarantine => {
+                error!(group = %group.id(), %replica, "replica diverged from its peers; quarantined, rebuilding");
+                metrics::replica_quarantined();
+                group.quarantine().await;
                 Ok(CheckResult::Quarantined)
             }
         }
@@ -121,7 +158,17 @@ impl Checks {
     /// The quarantined replicas of this node. Some may have been destroyed already.
     pub async fn quarantined(&self) -> Result<Vec<Quarantined>, MachineError> {
         let engine = Arc::clone(&self.engine);
-        offload(move || quarantine::marked(engine.as_ref())).await
+        let marked = offload(move || quarantine::marked(engine.as_ref())).await?;
+
+        let mut last = self.last_quarantined.locked();
+        last.retain(|_, seen| seen.elapsed() < REPORTED_FOR);
+        last.extend(marked.iter().map(|one| (one.shard.group(), Instant::now())));
+        Ok(marked)
+    }
+
+    /// The groups whose replica on this node is being rebuilt, or was rebuilt recently.
+    pub fn rebuilt(&self) -> Vec<GroupId> {
+        self.last_quarantined.locked().keys().copied().collect()
     }
 
     /// Returns when the quarantine marks survive a power failure. A marked replica must not leave its group

@@ -1,5 +1,5 @@
-//! Compares the rolling hashes of all replicas of the shards that this node leads, and quarantines diverged
-//! replicas.
+//! Compares the rolling hashes of all replicas of the groups that this node leads, and quarantines diverged
+//! replicas. Placement is small, so it has a hash of its whole state instead.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::TaskResult;
 use quorate_base::telemetry::metrics;
 use quorate_base::types::shard::HashAtPosition;
-use quorate_base::types::{NodeId, ReplicaId, shard};
+use quorate_base::types::{GroupId, NodeId, ReplicaId, shard};
 
 use crate::node::members::member_list::Nodes;
 use crate::node::replicas::registry::Registry;
@@ -24,7 +24,8 @@ use crate::node::replicas::replica::Replica;
 use crate::node::selfcheck::checks::Checks;
 use crate::node::selfcheck::comparison;
 use crate::node::selfcheck::comparison::ComparisonResult;
-use crate::raft::Leadership;
+use crate::placement;
+use crate::raft::{Group, Leadership};
 
 /// How long one replica may take to answer.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
@@ -64,15 +65,17 @@ pub struct SelfCheck {
 }
 
 impl SelfCheck {
-    /// Compares the rolling hashes of all led shards until `stop`.
+    /// Compares the rolling hashes of all led groups until `stop`.
     pub async fn compare(self, stop: CancellationToken) -> TaskResult {
         let mut ticks = interval(self.options.interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while stop.run_until_cancelled(ticks.tick()).await.is_some() {
             // Here, because scrubbing can wait for a long time.
             self.report_scrub_age();
-            for replicas in self.led().chunks(COMPARED_AT_ONCE) {
-                let compared = join_all(replicas.iter().map(|replica| self.compare_rolling_hashes(replica)));
+            let mut led: Vec<Group> = self.led().iter().map(|replica| replica.group().clone()).collect();
+            led.extend(self.registry.group(GroupId::Placement).ok().filter(|group| group.leading().is_ok()));
+            for groups in led.chunks(COMPARED_AT_ONCE) {
+                let compared = join_all(groups.iter().map(|group| self.compare_rolling_hashes(group)));
                 if stop.run_until_cancelled(compared).await.is_none() {
                     return Ok(());
                 }
@@ -99,40 +102,37 @@ impl SelfCheck {
         replicas
     }
 
-    async fn compare_rolling_hashes(&self, replica: &Replica) {
-        let others = self.others(replica);
+    async fn compare_rolling_hashes(&self, group: &Group) {
+        let others = self.others(group);
         let asked = others.iter().map(|other| async {
-            match self.ask(replica, *other, Check::RollingHashes).await {
-                Ok(CheckResult::RollingHashes(links)) => Some((other.id, links)),
-                Ok(CheckResult::RangeHash(_) | CheckResult::Unreadable | CheckResult::Quarantined)
-                | Err(_) => None,
-            }
+            (other.id, rolling_hashes(group.id(), self.ask(group, *other, Check::RollingHashes).await))
         });
-        let answers = join_all(asked).await;
+        let mut reports = join_all(asked).await;
+
         // Read last, so that it includes the positions that the others have passed by now.
-        let own: Vec<HashAtPosition> = replica.reader().rolling_hashes();
-        let mut reports: Vec<_> = answers.into_iter().flatten().collect();
-        reports.push((replica.group().replica(), own));
+        let own = self.checks.check(name_of(group), Check::RollingHashes).await;
+        reports.push((group.replica(), rolling_hashes(group.id(), own)));
         let values = comparison::at_common_position(&reports);
         metrics::replicas_compared();
-        self.handle_result(replica, "applied entries", comparison::compare(&values, voters(&others))).await;
+        self.handle_result(group, "applied entries", comparison::compare(&values, voters(&others))).await;
     }
 
-    pub(super) fn others(&self, replica: &Replica) -> Vec<shard::Replica> {
-        let own = replica.group().replica();
-        let mut replicas = replica.reader().descriptor().replicas;
-        replicas.retain(|other| other.id != own);
+    /// The other replicas of a group. None if this one has just ended.
+    pub(super) fn others(&self, group: &Group) -> Vec<shard::Replica> {
+        let mut replicas =
+            self.registry.descriptor(group.id()).map(|known| known.replicas).unwrap_or_default();
+        replicas.retain(|other| other.id != group.replica());
         replicas
     }
 
     /// Logs a comparison result, and quarantines diverged replicas.
     pub(super) async fn handle_result<T: std::fmt::Debug>(
         &self,
-        replica: &Replica,
+        group: &Group,
         what: &str,
         result: ComparisonResult<T>,
     ) {
-        let shard = replica.reader().row().descriptor.id;
+        let shard = group.id().as_shard();
         let (expected, diverged) = match result {
             ComparisonResult::Equal => return,
             ComparisonResult::Undecided(values) => {
@@ -151,15 +151,15 @@ impl SelfCheck {
         for (id, found) in diverged {
             metrics::replicas_differ();
             error!(%shard, replica = %id, what, ?found, ?expected, "replica diverged from the others");
-            if let Err(error) = self.quarantine(replica, id).await {
+            if let Err(error) = self.quarantine(group, id).await {
                 warn!(%shard, replica = %id, %error, "replica not quarantined yet; retrying");
             }
         }
     }
 
-    pub(super) async fn quarantine(&self, leader: &Replica, diverged: ReplicaId) -> Result<()> {
-        if diverged == leader.group().replica() {
-            return self.checks.quarantine(leader).await;
+    pub(super) async fn quarantine(&self, leader: &Group, diverged: ReplicaId) -> Result<()> {
+        if diverged == leader.replica() {
+            return self.checks.check(name_of(leader), Check::Quarantine).await.map(drop);
         }
         let others = self.others(leader);
         let diverged = others.into_iter().find(|other| other.id == diverged);
@@ -169,14 +169,14 @@ impl SelfCheck {
         }
     }
 
-    pub(super) async fn ask(&self, of: &Replica, peer: shard::Replica, check: Check) -> Result<CheckResult> {
-        let name = ReplicaName { shard: of.reader().row().descriptor.id, replica: peer.id };
+    pub(super) async fn ask(&self, of: &Group, peer: shard::Replica, check: Check) -> Result<CheckResult> {
+        let name = ReplicaName { shard: of.id().as_shard(), replica: peer.id };
         let request = InternalRequest::check_replica(name, check);
         let call = Call { request, deadline: ANSWER_MAX, forwarded: true, cluster: None };
         self.channel.node(peer.node).ask(call).await
     }
 
-    pub(super) async fn state_of_others(&self, of: &Replica) -> comparison::OtherReplicas {
+    pub(super) async fn state_of_others(&self, of: &Group) -> comparison::OtherReplicas {
         let mut others = self.others(of);
         others.retain(|other| !other.id.is_read_replica());
         let asked = others.iter().map(|other| async {
@@ -194,6 +194,19 @@ impl SelfCheck {
         }
         state_of_others
     }
+}
+
+fn name_of(group: &Group) -> ReplicaName {
+    ReplicaName { shard: group.id().as_shard(), replica: group.replica() }
+}
+
+/// The hashes in an answer that can be compared with those of this node.
+fn rolling_hashes(group: GroupId, answer: Result<CheckResult>) -> Vec<HashAtPosition> {
+    let Ok(CheckResult::RollingHashes(mut hashes)) = answer else {
+        return Vec::new();
+    };
+    hashes.retain(|hash| group != GroupId::Placement || placement::machine::is_comparable(hash));
+    hashes
 }
 
 /// The number of voters in the group of a leader with these other replicas.

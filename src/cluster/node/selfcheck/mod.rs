@@ -1,4 +1,4 @@
-//! Compares the replicas of the shards that this node leads, and rebuilds diverged replicas of this node.
+//! Compares the replicas of the groups that this node leads, and rebuilds diverged replicas of this node.
 //!
 //! **Comparison.** Every few seconds the leader compares the rolling hashes of all replicas at one log
 //! position. That costs one call for each follower, and finds any replica that has ever applied something

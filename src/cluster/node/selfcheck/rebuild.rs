@@ -10,13 +10,13 @@ use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{AddReplica, AdminRequest, Call, ReplicaName, TypedRequest};
 use quorate_base::env::tasks::TaskResult;
 use quorate_base::telemetry::metrics;
-use quorate_base::types::ReplicaId;
+use quorate_base::types::{GroupId, ReplicaId};
 use quorate_storage::shard::Quarantined;
 
 use crate::node::replicas::replica::Replica;
 use crate::node::selfcheck::comparison;
 use crate::node::selfcheck::retries::RebuildRetries;
-use crate::raft::Leadership;
+use crate::raft::{Group, Leadership};
 
 use crate::node::selfcheck::driver::SelfCheck;
 
@@ -63,12 +63,10 @@ impl SelfCheck {
 
     async fn rebuild_step(&self, quarantined: Quarantined, has_waited: bool) -> Result<()> {
         let Quarantined { replica: id, shard } = quarantined;
-        match self.registry.shard(shard) {
-            Ok(here) if here.group().replica() == id => {
-                self.leave_group(&here, quarantined, has_waited).await
-            }
-            Ok(here) if here.is_filled() => {
-                info!(%shard, old = %id, new = %here.group().replica(), "replica rebuilt");
+        match self.registry.group(shard.group()) {
+            Ok(here) if here.replica() == id => self.leave_group(&here, quarantined, has_waited).await,
+            Ok(here) if self.is_filled(&here) => {
+                info!(%shard, old = %id, new = %here.replica(), "replica rebuilt");
                 self.remove_mark(id).await
             }
             // The new replica is being filled.
@@ -82,6 +80,13 @@ impl SelfCheck {
                 }
                 absorbers => self.quarantine_absorbers(id, absorbers).await,
             },
+        }
+    }
+
+    fn is_filled(&self, group: &Group) -> bool {
+        match group.id() {
+            GroupId::Placement => group.applied().borrow().is_some(),
+            GroupId::Shard(shard) => self.registry.shard(shard).is_ok_and(|replica| replica.is_filled()),
         }
     }
 
@@ -101,18 +106,18 @@ impl SelfCheck {
 
     /// Transfers the leadership, then has the replica removed from its group. `orphans.rs` destroys it
     /// afterwards.
-    async fn leave_group(&self, here: &Replica, quarantined: Quarantined, has_waited: bool) -> Result<()> {
+    async fn leave_group(&self, here: &Group, quarantined: Quarantined, has_waited: bool) -> Result<()> {
         // A replica that has absorbed damaged data was marked by its state machine, which cannot do this.
-        here.group().refuse_leadership();
-        if matches!(*here.group().leadership().borrow(), Leadership::Leading { .. }) {
-            return here.group().transfer_leader(None).await;
+        here.refuse_leadership();
+        if matches!(*here.leadership().borrow(), Leadership::Leading { .. }) {
+            return here.transfer_leader(None).await;
         }
         let Quarantined { replica, shard } = quarantined;
         let others = self.state_of_others(here).await;
         let removal_obstacle =
             comparison::removal_obstacle(replica, &others, has_waited, (self.has_disk_space)());
         if let Some(why) = removal_obstacle {
-            return Err(Error::unavailable(here.group().id(), why));
+            return Err(Error::unavailable(here.id(), why));
         }
         self.checks.flush_marks().await;
         self.send_to_any_node(AdminRequest::remove_replica(ReplicaName { shard, replica })).await

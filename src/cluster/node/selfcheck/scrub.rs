@@ -168,7 +168,7 @@ impl SelfCheck {
                 let Compared { page, bytes, read, result, is_postponed } = compared;
                 let is_settled = is_equal && !is_postponed;
                 self.handle_unreadable(replica, read).await;
-                self.handle_result(replica, "stored data", result).await;
+                self.handle_result(replica.group(), "stored data", result).await;
                 Ok(Some(Scrubbed { upto: page.range.end, bytes, is_settled }))
             }
             Err(ReadError::Machine(error)) => {
@@ -189,7 +189,7 @@ impl SelfCheck {
         for id in read.diverged {
             metrics::replicas_differ();
             error!(%shard, replica = %id, "replica cannot read its stored data, but another replica can");
-            if let Err(error) = self.quarantine(replica, id).await {
+            if let Err(error) = self.quarantine(replica.group(), id).await {
                 warn!(%shard, replica = %id, %error, "replica not quarantined yet; retrying");
             }
         }
@@ -200,7 +200,7 @@ impl SelfCheck {
     async fn handle_unreadable_here(&self, replica: &Replica, error: &MachineError) {
         let own = replica.group().replica();
         error!(replica = %own, %error, "stored data cannot be read");
-        let others = self.state_of_others(replica).await;
+        let others = self.state_of_others(replica.group()).await;
         let mut found = vec![(own, None)];
         found.extend(others.healthy.into_iter().map(|id| (id, Some(0))));
         self.handle_unreadable(replica, comparison::read(&found)).await;
@@ -218,7 +218,7 @@ impl SelfCheck {
         let Some((page, hashed)) = read.await? else {
             return Ok(None);
         };
-        let others = self.others(replica);
+        let others = self.others(replica.group());
         let answers = join_all(others.iter().map(|other| self.hash_of(replica, *other, &page))).await;
         let is_postponed = answers.contains(&Answer::Postponed);
         let hashes = others.iter().zip(answers).filter_map(|(other, answer)| match answer {
@@ -239,7 +239,7 @@ impl SelfCheck {
         let began = Instant::now();
         let (mut failures, mut without_hash) = (0, Answer::Missing);
         while failures < PAGE_ATTEMPTS && began.elapsed() < BUSY_MAX {
-            match self.ask(of, peer, Check::RangeHash(page.clone())).await {
+            match self.ask(of.group(), peer, Check::RangeHash(page.clone())).await {
                 Ok(CheckResult::RangeHash(hash)) => return Answer::Read(Some(hash)),
                 Ok(CheckResult::Unreadable) => return Answer::Read(None),
                 Ok(CheckResult::RollingHashes(_) | CheckResult::Quarantined) => return Answer::Missing,

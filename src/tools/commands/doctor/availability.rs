@@ -22,6 +22,7 @@ pub(super) fn findings(seen: &Observations) -> Vec<Finding> {
     }
     findings.extend(seen.nodes().into_iter().filter_map(|node| failed_replicas(seen, node)));
     findings.extend(seen.nodes().into_iter().filter_map(|node| lost_entries(seen, node)));
+    findings.extend(seen.nodes().into_iter().filter_map(|node| rebuilt_replicas(seen, node)));
     findings
 }
 
@@ -153,6 +154,26 @@ fn lost_entries(seen: &Observations, node: NodeId) -> Option<Finding> {
             named(groups.iter().map(ToString::to_string).collect())
         ),
         next_step: "Start all other nodes, and stop none. If they are lost permanently, see `quorate recover --help`."
+            .to_owned(),
+    })
+}
+
+fn rebuilt_replicas(seen: &Observations, node: NodeId) -> Option<Finding> {
+    let groups = &seen.last().inspections.get(&node)?.rebuilt_groups;
+    if groups.is_empty() {
+        return None;
+    }
+
+    Some(Finding {
+        kind: Kind::RebuiltReplica,
+        nodes: vec![node],
+        summary: format!("Replicas on {} have differed from the others in the last hour.", seen.name(node)),
+        evidence: format!(
+            "They belong to {}, and are rebuilt from the others.",
+            named(groups.iter().map(ToString::to_string).collect())
+        ),
+        next_step: "The log of the node says why. Check its disk. If another node was put back to a snapshot, check the \
+                    changes of that time."
             .to_owned(),
     })
 }

@@ -563,3 +563,13 @@ fn a_node_that_has_lost_acknowledged_entries_is_named() {
 ";
     assert_eq!(output(|round, _| round.on(2).groups_with_lost_entries = vec![SHARD.group()]), expected);
 }
+
+#[test]
+fn a_node_with_a_rebuilt_replica_is_named() {
+    let expected = "\
+1. Replicas on beta have differed from the others in the last hour.
+   They belong to placement, and are rebuilt from the others.
+";
+    let found = output(|round, _| round.on(2).rebuilt_groups = vec![GroupId::Placement]);
+    assert!(found.starts_with(expected), "{found}");
+}

@@ -274,9 +274,12 @@ impl PlacementClient {
         self.led().await
     }
 
-    /// This node's replica of the group. Without one, another node leads. That is not [`Error::NotFound`],
+    /// This node's replica of the group. Without a usable one, another node leads. That is not [`Error::NotFound`],
     /// which only the leader may return, about the subject of the request.
     fn group(&self) -> Result<Group> {
+        if self.shared.registry.placement().is_some_and(|reader| reader.is_quarantined()) {
+            return Err(not_leader(None));
+        }
         let group = self.shared.registry.group(GroupId::Placement);
         group.map_err(|_none_here| not_leader(None))
     }
