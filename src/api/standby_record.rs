@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use quorate_base::types::keyspace::{KeyspaceName, in_etcd_keyspace};
 use quorate_base::types::request::{KeyCondition, WriteKind};
 use quorate_base::types::standby::{CLOSURE_SETTING, PROMOTION_SETTING, SOURCE_SETTING, is_internal_key};
+use quorate_base::types::timeline::Timeline;
 
 use crate::error::{Error, Result};
 use crate::etcd::names;
@@ -54,6 +55,10 @@ pub struct Progress {
     /// The same for the last recovery of the standby itself that a run has noticed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub own_recovery: Option<String>,
+    /// A mark that the source has added after all changes that the standby can have. `None`: the source or the run had 0.11.0 or
+    /// earlier.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_mark: Option<Timeline>,
 }
 
 impl Progress {
@@ -65,6 +70,11 @@ impl Progress {
     /// The highest timestamp that clients of the source can have seen, up to the last round.
     pub fn newest(&self) -> Timestamp {
         self.complete.max(self.ahead.unwrap_or_default())
+    }
+
+    /// Whether a source with this timeline may lack writes that the standby has.
+    pub fn is_of_other_timeline(&self, source: Option<&Timeline>) -> bool {
+        source.zip(self.source_mark.as_ref()).is_some_and(|(source, mark)| !source.continues(mark))
     }
 
     /// [`Progress::whole_at`], if it is at most this long before `now`.

@@ -22,6 +22,7 @@ use quorate_base::types::node::Member;
 use quorate_base::types::overview::{Arrangement, Explained, Overview};
 use quorate_base::types::recovery::{RecoveryReport, RecoveryRequest};
 use quorate_base::types::shard::{Replica, ShardDescriptor};
+use quorate_base::types::timeline::{MARK_CALL, Timeline};
 use quorate_base::types::{GroupId, Key, NodeId, ReplicaId, ShardId, Timestamp};
 
 use crate::sender::Sender;
@@ -367,6 +368,24 @@ impl Admin {
     /// All users and roles. Needs the level `operate` and the right to read all keys. Cancel-safe.
     pub async fn copy_access(&self, deadline: Option<Duration>) -> Result<AccessCopy> {
         Ok(*self.sender.send(AdminRequest::copy_access(), deadline).await?)
+    }
+
+    /// Adds a mark to the [`Timeline`] of the cluster, and returns it. `None`: a node has 0.11.0 or earlier. Needs the level
+    /// `operate`. Cancel-safe.
+    pub async fn mark_timeline(&self, deadline: Option<Duration>) -> Result<Option<Timeline>> {
+        self.ask_timeline(false, deadline).await
+    }
+
+    /// As [`Admin::mark_timeline`], without adding a mark.
+    pub async fn timeline(&self, deadline: Option<Duration>) -> Result<Option<Timeline>> {
+        self.ask_timeline(true, deadline).await
+    }
+
+    async fn ask_timeline(&self, dry_run: bool, deadline: Option<Duration>) -> Result<Option<Timeline>> {
+        match self.sender.send(AdminRequest::mark_timeline(dry_run), deadline).await {
+            Err(Error::Invalid { field, .. }) if field == MARK_CALL => Ok(None),
+            answer => answer.map(Some),
+        }
     }
 
     /// The timestamps of the shard with a key, after its last timestamp was raised to `at_least`. It can be

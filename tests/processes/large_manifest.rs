@@ -49,6 +49,7 @@ fn manifest(at: Timestamp) -> Manifest {
         definitions_complete: true,
         users: None,
         lacks_users: false,
+        timeline: None,
     }
 }
 

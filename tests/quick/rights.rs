@@ -106,6 +106,11 @@ fn rows() -> Vec<(&'static str, Need, Request)> {
             admin(AdminRequest::ChangeClosure(ClosureChange { expected_changes: 0, closure: None })),
         ),
         ("Administration/ListKeyspaceUsage", VIEW, admin(AdminRequest::ListKeyspaceUsage)),
+        (
+            "Administration/MarkTimeline",
+            Need::Level(Level::Operate),
+            admin(AdminRequest::MarkTimeline(false)),
+        ),
         ("Administration/CopyAccess", Need::Level(Level::Operate), admin(AdminRequest::CopyAccess)),
         ("Administration/ListAccess", KNOWN, admin(AdminRequest::ListAccess)),
         ("Placement/Locate", KNOWN, Request::Routing(RoutingRequest::Locate("k".into()))),

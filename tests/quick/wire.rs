@@ -339,6 +339,9 @@ impl RecordingNode {
                 let usage = |limit| KeyspaceUsage::new("orders".to_owned(), 7, limit);
                 Response::Admin(AdminResponse::ListKeyspaceUsage(vec![usage(None), usage(Some(9))]))
             }
+            Request::Admin(AdminRequest::MarkTimeline(_)) => {
+                Response::Admin(AdminResponse::MarkTimeline("9f:17,52:18".parse().unwrap()))
+            }
             Request::Admin(AdminRequest::CopyAccess) => {
                 let copy =
                     quorate::types::access::AccessCopy::new(admin::access().table, "ann".parse().ok(), true);

@@ -4382,6 +4382,24 @@ pub struct ListAccessResponse {
     #[prost(uint64, repeated, tag = "3")]
     pub pending_nodes: ::prost::alloc::vec::Vec<u64>,
 }
+/// Adds a mark to the timeline.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MarkTimelineRequest {
+    /// The expected cluster id, 16 bytes. A node of another cluster rejects the request. Default: not checked.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// Only returns the timeline. Default: false.
+    #[prost(bool, tag = "2")]
+    pub dry_run: bool,
+}
+/// The response to MarkTimelineRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MarkTimelineResponse {
+    /// For each of the last 100 leaders of placement that have added marks, a random id and the number of its last mark, such as
+    /// "9f3a:17,52c0:18". Empty if there is no mark.
+    #[prost(string, tag = "1")]
+    pub timeline: ::prost::alloc::string::String,
+}
 /// Requests all users and roles.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CopyAccessRequest {
@@ -5108,6 +5126,32 @@ pub mod administration_client {
                 .insert(GrpcMethod::new("quorate.v1.Administration", "CopyAccess"));
             self.inner.unary(req, path, codec).await
         }
+        /// Adds a mark to the timeline of the cluster, and returns the timeline. Backups and standbys so notice a copy of the cluster, and
+        /// one that was put back to a snapshot. Needs the level OPERATE. Safe to retry.
+        pub async fn mark_timeline(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MarkTimelineRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MarkTimelineResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Administration/MarkTimeline",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Administration", "MarkTimeline"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns what a node has measured: its busiest keys, the parts of its disk, and the other evidence of `quorate doctor`.
         /// Works without a majority.
         pub async fn inspect(
@@ -5233,6 +5277,15 @@ pub mod administration_server {
             request: tonic::Request<super::CopyAccessRequest>,
         ) -> std::result::Result<
             tonic::Response<super::CopyAccessResponse>,
+            tonic::Status,
+        >;
+        /// Adds a mark to the timeline of the cluster, and returns the timeline. Backups and standbys so notice a copy of the cluster, and
+        /// one that was put back to a snapshot. Needs the level OPERATE. Safe to retry.
+        async fn mark_timeline(
+            &self,
+            request: tonic::Request<super::MarkTimelineRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MarkTimelineResponse>,
             tonic::Status,
         >;
         /// Returns what a node has measured: its busiest keys, the parts of its disk, and the other evidence of `quorate doctor`.
@@ -5671,6 +5724,51 @@ pub mod administration_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CopyAccessSvc(inner);
+                        let codec = crate::wire::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Administration/MarkTimeline" => {
+                    #[allow(non_camel_case_types)]
+                    struct MarkTimelineSvc<T: Administration>(pub Arc<T>);
+                    impl<
+                        T: Administration,
+                    > tonic::server::UnaryService<super::MarkTimelineRequest>
+                    for MarkTimelineSvc<T> {
+                        type Response = super::MarkTimelineResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::MarkTimelineRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Administration>::mark_timeline(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = MarkTimelineSvc(inner);
                         let codec = crate::wire::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -6,6 +6,7 @@ use tokio::time::Instant;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Status, transport};
 
+use quorate_base::types::timeline::MARK_CALL;
 use quorate_base::types::{ClusterId, Key};
 
 use crate::error::{Error, Result};
@@ -280,6 +281,12 @@ impl Outgoing {
                 let request = self.wrap(recovery::request_out(request, self.cluster));
                 let response = self.cluster().recover(request).await?;
                 Ok(AdminResponse::Recover(Box::new(recovery::report_of(response.into_inner())?)))
+            }
+            AdminRequest::MarkTimeline(dry_run) => {
+                let request = self.wrap(admin::mark_out(dry_run, self.cluster));
+                let response = self.administration().mark_timeline(request).await;
+                let response = response.map_err(|status| needs_release(status, MARK_CALL, "0.12.0"))?;
+                Ok(AdminResponse::MarkTimeline(admin::timeline_of(response.into_inner())?))
             }
             AdminRequest::CopyAccess => {
                 let request = self.wrap(access::copy_request_out(self.cluster));

@@ -29,6 +29,7 @@ pub mod password;
 pub mod rights;
 pub mod limits;
 pub mod recovery;
+pub mod timeline;
 pub mod standby;
 pub mod operator;
 pub mod report;

@@ -101,6 +101,7 @@ impl Change {
             Request::Admin(
                 AdminRequest::Status(_)
                     | AdminRequest::CopyAccess
+                    | AdminRequest::MarkTimeline(_)
                     | AdminRequest::Defrag(DefragRequest { ticket: 1.., .. })
             )
         );

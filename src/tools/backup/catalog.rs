@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::UNIX_EPOCH;
 
+use quorate_base::types::timeline::Timeline;
 use quorate_base::types::{ClusterId, KeyRange, Timestamp};
 
 use crate::backup::manifest::{MANIFEST, Manifest};
@@ -210,6 +211,7 @@ pub struct Content {
     pub is_complete: bool,
     /// Length of its data files.
     pub bytes: u64,
+    pub timeline: Option<Timeline>,
 }
 
 impl Content {
@@ -220,6 +222,7 @@ impl Content {
             changes_since: manifest.changes_since(),
             is_complete: manifest.is_complete() && has_files,
             bytes: manifest.bytes(),
+            timeline: manifest.timeline.clone(),
         }
     }
 
@@ -227,6 +230,11 @@ impl Content {
     pub fn is_full(&self) -> bool {
         self.changes_since.is_none()
     }
+}
+
+/// Whether backups with these timelines are known to be of different copies of a cluster.
+pub fn are_separate(one: Option<&Timeline>, other: Option<&Timeline>) -> bool {
+    one.zip(other).is_some_and(|(one, other)| one.contradicts(other))
 }
 
 /// The latest moment that can be restored, for each key range of one cluster.
@@ -253,16 +261,28 @@ pub fn deletable(backups: &[Candidate], cluster: ClusterId, keep: usize) -> Vec<
     let cluster = cluster.to_string();
     let own = || backups.iter().filter(|backup| backup.folder.cluster == cluster);
     let mut newest_ms = 0;
-    let mut full: HashMap<&KeyRange, Vec<&str>> = HashMap::new();
+    let mut full: HashMap<&KeyRange, Vec<(&str, &Content)>> = HashMap::new();
     for backup @ Candidate { folder, .. } in own() {
         if let Some(content) = backup.content().filter(|content| content.is_complete) {
             newest_ms = time_in(&folder.name).unwrap_or(newest_ms);
-            full.entry(&content.range).or_default().extend(content.is_full().then_some(&*folder.name));
+            let full = full.entry(&content.range).or_default();
+            if content.is_full() {
+                full.push((folder.name.as_str(), content));
+                continue;
+            }
+
+            // The full backups of a copy of the cluster do not replace the one that this backup needs.
+            while full
+                .last()
+                .is_some_and(|(_, it)| are_separate(it.timeline.as_ref(), content.timeline.as_ref()))
+            {
+                full.pop();
+            }
         }
     }
     let oldest_kept = |range: &KeyRange| {
         let mut names = full.get(range).into_iter().flatten();
-        names.nth_back(keep.max(1) - 1).copied().unwrap_or_default()
+        names.nth_back(keep.max(1) - 1).map(|(name, _)| *name).unwrap_or_default()
     };
     let oldest_of_all = full.keys().map(|range| oldest_kept(range)).min().unwrap_or_default();
     let is_deletable = |backup: &&Candidate| match &backup.finding {
@@ -322,13 +342,14 @@ mod tests {
         }
     }
 
-    /// Each letter is a backup, one per hour: full, incremental, partial, damaged (`x`), unknown (`?`) or unfinished. Capital
-    /// letters are backups of one prefix.
+    /// Each letter is a backup, one per hour: full, incremental, partial, damaged (`x`), unknown (`?`), unfinished, or a
+    /// full one of a copy of the cluster. Capital letters are backups of one prefix.
     fn candidates(backups: &str, cluster: ClusterId) -> Vec<Candidate> {
         let backups = backups.chars().zip(0..).map(|(kind, hour)| {
             let range = if kind.is_uppercase() { KeyRange::of_prefix(b"config/") } else { KeyRange::ALL };
             let kind = kind.to_ascii_lowercase();
             let (is_complete, changes_since) = (kind != 'p', (kind == 'i').then(|| at(0)));
+            let timeline = format!("{}:1", if kind == 'c' { 2 } else { 1 }).parse().ok();
             Candidate {
                 folder: Folder {
                     cluster: cluster.to_string(),
@@ -339,7 +360,14 @@ mod tests {
                 finding: match kind {
                     'x' | 'u' => Finding::Unusable,
                     '?' => Finding::Unknown(String::new()),
-                    _ => Finding::Read(Content { range, at: at(hour), changes_since, is_complete, bytes: 0 }),
+                    _ => Finding::Read(Content {
+                        range,
+                        at: at(hour),
+                        changes_since,
+                        is_complete,
+                        bytes: 0,
+                        timeline,
+                    }),
                 },
             }
         });
@@ -355,6 +383,11 @@ mod tests {
         let names: Vec<&String> = deleted.iter().map(|folder| &folder.name).collect();
         let expected: Vec<String> = expected.iter().map(|hour| name_of(at(*hour), 1)).collect();
         assert_eq!(names, expected.iter().collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn the_backups_of_a_copy_do_not_replace_those_of_the_original() {
+        check("ffcici", 1, &[0]);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_base::types::overview::Arrangement;
 use quorate_base::types::{ClusterId, Key, KeyRange, Timestamp};
 
-use crate::backup::catalog::Folder;
+use crate::backup::catalog::{Folder, are_separate};
 use crate::backup::definitions;
 use crate::backup::keys::BackupKey;
 use crate::backup::manifest::{FileEntry, Manifest};
@@ -121,6 +121,11 @@ impl Chain {
         // Skip a backup that cannot belong to the chain.
         let is_of_same_data = manifest.range() == last.range() && !last.is_recovered_since(manifest);
         if !manifest.is_complete() || !is_of_same_data || at > self.at || at == last.timestamp {
+            return true;
+        }
+
+        // A copy of the cluster can have made it at the same time as one of the chain.
+        if are_separate(self.backups[0].manifest.timeline.as_ref(), manifest.timeline.as_ref()) {
             return true;
         }
 
@@ -250,6 +255,7 @@ mod tests {
             key: None,
             cluster: String::new(),
             recovery: None,
+            timeline: None,
             timestamp: Timestamp(9),
             time: String::new(),
             start: Key::new(),

@@ -2,6 +2,7 @@
 
 use futures::stream::TryStreamExt;
 
+use quorate_base::types::timeline::Timeline;
 use quorate_base::types::{KeyRange, Timestamp};
 use quorate_client::snapshot::Survey;
 
@@ -42,6 +43,10 @@ pub enum NotContinued {
     MaybeRecovered(String),
     #[error("placement did not say whether the cluster was recovered since the last backup")]
     UnknownRecovery,
+    #[error(
+        "backup {0} is of another copy of this cluster, or the cluster was put back to a snapshot from before it"
+    )]
+    OtherTimeline(String),
     #[error("backup {0} has another encryption")]
     OtherKey(String),
     #[error("backup {0} needs an earlier one that is missing or damaged")]
@@ -77,6 +82,7 @@ pub async fn to_continue(
     range: &KeyRange,
     survey: &Survey,
     recovery: Option<&Recovery>,
+    timeline: Option<&Timeline>,
 ) -> Result<Result<Backup, NotContinued>, ReadError> {
     let Some(recovery) = recovery else {
         return Ok(Err(NotContinued::UnknownRecovery));
@@ -102,6 +108,10 @@ pub async fn to_continue(
                 Some(_) => NotContinued::Recovered(backup.folder.name),
                 None => NotContinued::MaybeRecovered(backup.folder.name),
             }));
+        }
+
+        if timeline.zip(backup.manifest.timeline.as_ref()).is_some_and(|(now, then)| !now.continues(then)) {
+            return Ok(found.ok_or(NotContinued::OtherTimeline(backup.folder.name)));
         }
 
         // An old key is needed only for the moments before the first backup with the new one.
@@ -165,7 +175,7 @@ mod tests {
             Survey { at, shards: Vec::new(), ahead: Vec::new(), silent: Vec::new(), history_ms: 600_000 };
         let folders = folders_in(store).await;
         let previous =
-            to_continue(store, &folders, &KeyRange::ALL, &survey, recovery.as_ref()).await.unwrap();
+            to_continue(store, &folders, &KeyRange::ALL, &survey, recovery.as_ref(), None).await.unwrap();
         let name = catalog::name_after(catalog::name_of(at, 1), &folders);
         store.write(&catalog::path(&cluster, &name, "data"), Bytes::new()).await.unwrap();
         let path = catalog::path(&cluster, &name, MANIFEST);
@@ -190,6 +200,7 @@ mod tests {
             users: None,
             lacks_users: false,
             recovery,
+            timeline: None,
             timestamp: at,
             time: String::new(),
             start: Key::new(),

@@ -6,8 +6,8 @@
 //! backup wrongly.
 //!
 //! An *incremental* backup has only the changes since another one. Where the history of that time was too short, it has all
-//! keys. It can be restored with any complete backup of the same cluster, keys and [`Recovery`] that was made in the time
-//! of these changes, and `prune` relies on that.
+//! keys. It can be restored with any complete backup of the same cluster, keys, [`Recovery`] and [`Timeline`] that was made
+//! in the time of these changes, and `prune` relies on that.
 
 use std::collections::BTreeSet;
 
@@ -16,6 +16,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use quorate_base::types::keyspace::ETCD_KEYSPACE;
+use quorate_base::types::timeline::Timeline;
 use quorate_base::types::{Key, KeyRange, Timestamp};
 
 use crate::backup::file::sha256;
@@ -54,6 +55,9 @@ pub struct Manifest {
     /// The last recovery of the cluster. `None`: placement was unavailable, or an earlier program has written the backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Recovery>,
+    /// With a mark from after the copy. `None`: placement was unavailable, or the cluster or the program had an earlier release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeline: Option<Timeline>,
     /// The timestamp of the records, except those in `outside`.
     #[serde(with = "timestamp")]
     pub timestamp: Timestamp,
@@ -345,6 +349,7 @@ mod tests {
             key: None,
             cluster: "07".to_owned(),
             recovery: None,
+            timeline: None,
             timestamp: at,
             time: "2026-12-20T02:00:03.120Z".to_owned(),
             start: Key::new(),

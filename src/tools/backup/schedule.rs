@@ -149,7 +149,8 @@ mod tests {
             let range = if kind == 'k' { KeyRange::of_prefix(b"k") } else { KeyRange::ALL };
             let at = Timestamp::from_wall(time_ms(hour));
             let changes_since = (kind == 'i').then(|| Timestamp::from_wall(at.wall_ms() - 3_600_000));
-            let content = Content { range, at, changes_since, is_complete: kind != 'p', bytes: 0 };
+            let content =
+                Content { range, at, changes_since, is_complete: kind != 'p', bytes: 0, timeline: None };
             let is_finished = kind != 'u';
             let folder =
                 Folder { cluster: CLUSTER.to_string(), name: name(hour), files: [].into(), is_finished };

@@ -16,6 +16,7 @@ use quorate_api::standby_record::Progress;
 use quorate_base::env::clock::Clock;
 use quorate_base::types::keyspace::Definition;
 use quorate_base::types::request::KeyVersion;
+use quorate_base::types::timeline::Timeline;
 use quorate_base::types::{ClusterId, Key, KeyRange, Timestamp};
 use quorate_client::kv::ScanOptions;
 use quorate_client::snapshot::Survey;
@@ -50,6 +51,8 @@ pub enum Ended {
     Replaced,
     /// The source was recovered after the loss of a majority. The standby may be the only copy of the writes that it has lost.
     SourceRecovered,
+    /// The source was put back to a snapshot, or is a copy of the cluster that the standby has followed.
+    OtherTimeline,
 }
 
 /// A process that copies.
@@ -71,8 +74,8 @@ struct Standby {
     keyspaces: Vec<Definition>,
     /// When the mark of the standby is checked next.
     mark_due: Instant,
-    /// Whether a round has ended for [`Ended::SourceRecovered`].
-    is_source_recovered: bool,
+    /// Set when a round has found that the source may lack writes that the standby has.
+    source_loss: Option<Ended>,
 }
 
 /// Tells the ages of the versions that a round reads.
@@ -107,12 +110,8 @@ impl Run {
                 None => first_progress(&target, cluster).await?,
             };
             if target.claim(&stored, Progress { is_detailed: true, ..progress }).await? {
-                let standby = Standby {
-                    target,
-                    keyspaces: Vec::new(),
-                    mark_due: Instant::now(),
-                    is_source_recovered: false,
-                };
+                let standby =
+                    Standby { target, keyspaces: Vec::new(), mark_due: Instant::now(), source_loss: None };
                 return Ok(Run {
                     source,
                     standby,
@@ -125,9 +124,10 @@ impl Run {
         }
     }
 
-    /// Follows the source after its last recovery. All keys are copied again, since any can have an older version now.
+    /// Follows the source although it has lost writes. All keys are copied again, since any can have an older version now.
     pub async fn accept_recovery(&mut self) -> Result<()> {
-        if self.progress().source_recovery == self.source.recovery().await? {
+        let (recovery, timeline) = try_join!(self.source.recovery(), self.source.timeline())?;
+        if source_loss(self.progress(), recovery.as_deref(), timeline.as_ref()).is_none() {
             return Ok(());
         }
         self.standby.target.progress.complete = Timestamp::ZERO;
@@ -150,8 +150,8 @@ impl Run {
             return Ok(Some(ended));
         }
         if let Err(error) = self.round().await {
-            if self.standby.is_source_recovered {
-                return Ok(Some(Ended::SourceRecovered));
+            if self.standby.source_loss.is_some() {
+                return Ok(self.standby.source_loss);
             }
             // A promotion and another run make the next write fail.
             let stored = self.standby.target.stored().await.ok();
@@ -168,6 +168,11 @@ impl Run {
         let after = self.progress().complete;
         if after == Timestamp::ZERO {
             self.standby.target.progress.source_recovery = self.source.recovery().await?;
+            self.standby.target.progress.source_mark = None;
+        } else if self.succeeded.is_none() {
+            // Without a mark: a source whose memory was restored too would reach the lost marks by repeated starts.
+            let (recovery, timeline) = try_join!(self.source.recovery(), self.source.timeline())?;
+            self.standby.check_source(recovery.as_deref(), timeline.as_ref())?;
         }
         let mut survey = self.source.survey().await?;
         survey.at = survey.at.max(after);
@@ -310,8 +315,13 @@ impl Standby {
     /// Called between reading changes and storing them.
     async fn prepare(&mut self, source: &Source) -> Result<()> {
         // Asked after the keys were read: a hash keyspace cannot be created when its keys exist.
-        let (keyspaces, recovery) = try_join!(source.keyspaces(), source.recovery())?;
-        self.check_recovery(recovery)?;
+        let (keyspaces, recovery, timeline) =
+            try_join!(source.keyspaces(), source.recovery(), source.mark_timeline())?;
+        self.check_source(recovery.as_deref(), timeline.as_ref())?;
+        if let Some(timeline) = timeline {
+            // The progress is saved before the changes are stored.
+            self.target.progress.source_mark = Some(timeline.last_mark());
+        }
         if keyspaces != self.keyspaces {
             self.target.define(&keyspaces).await?;
             self.keyspaces = keyspaces;
@@ -320,14 +330,28 @@ impl Standby {
     }
 
     /// The source records a recovery before a recovered shard answers. So changes that were read before this check are older.
-    fn check_recovery(&mut self, recovery: Option<String>) -> Result<()> {
-        if self.target.progress.source_recovery == recovery {
+    fn check_source(&mut self, recovery: Option<&str>, timeline: Option<&Timeline>) -> Result<()> {
+        let Some(loss) = source_loss(&self.target.progress, recovery, timeline) else {
             return Ok(());
-        }
+        };
         // A first copy begins again.
-        self.is_source_recovered = self.target.progress.complete != Timestamp::ZERO;
-        Err(Error::unavailable("the source", "it was recovered"))
+        if self.target.progress.complete != Timestamp::ZERO {
+            self.source_loss = Some(loss);
+        }
+        Err(Error::unavailable("the source", "it was recovered, or put back to a snapshot"))
     }
+}
+
+/// Why a source with this last recovery and this timeline may lack writes that the standby has.
+pub(super) fn source_loss(
+    progress: &Progress,
+    recovery: Option<&str>,
+    timeline: Option<&Timeline>,
+) -> Option<Ended> {
+    if progress.source_recovery.as_deref() != recovery {
+        return Some(Ended::SourceRecovered);
+    }
+    progress.is_of_other_timeline(timeline).then_some(Ended::OtherTimeline)
 }
 
 fn check(progress: Progress, source: ClusterId) -> Result<Progress> {

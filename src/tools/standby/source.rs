@@ -17,6 +17,7 @@ use quorate_base::types::keyspace::Definition;
 use quorate_base::types::recovery::RECOVERY_SETTING;
 use quorate_base::types::request::KeyVersion;
 use quorate_base::types::standby::OWN_STATE;
+use quorate_base::types::timeline::Timeline;
 use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_client::kv::{ReadOptions, ScanOptions};
 use quorate_client::snapshot::Survey;
@@ -107,6 +108,14 @@ impl Source {
     pub async fn recovery(&self) -> Result<Option<String>> {
         let settings = self.admin.overview(OverviewQuery::default(), None).await?.settings;
         Ok(settings.into_iter().find(|setting| setting.name == RECOVERY_SETTING).map(|setting| setting.value))
+    }
+
+    pub async fn timeline(&self) -> Result<Option<Timeline>> {
+        self.admin.timeline(None).await
+    }
+
+    pub async fn mark_timeline(&self) -> Result<Option<Timeline>> {
+        self.admin.mark_timeline(None).await
     }
 
     /// Selects the timestamp of a round. Fails unless all shards answer.

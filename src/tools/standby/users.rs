@@ -11,6 +11,7 @@ use quorate_base::types::standby::{OWNER_KEY, USERS_KEY};
 use quorate_base::types::{Key, Timestamp};
 use quorate_client::kv::ReadOptions;
 
+use crate::standby::run::source_loss;
 use crate::standby::source::Source;
 use crate::standby::target::{Stored, Target, write};
 use crate::user_copy::driver;
@@ -119,8 +120,13 @@ impl UserCopier {
     /// A recovery of the source can bring deleted users back, so an administrator must accept it first.
     async fn check_recovery(&self) -> Result<()> {
         let progress = self.check_owner().await?.progress.unwrap_or_default();
-        if progress.complete != Timestamp::ZERO && progress.source_recovery != self.source.recovery().await? {
-            return Err(Error::unavailable("the source", "it was recovered"));
+        if progress.complete == Timestamp::ZERO {
+            return Ok(());
+        }
+
+        let (recovery, timeline) = tokio::try_join!(self.source.recovery(), self.source.timeline())?;
+        if source_loss(&progress, recovery.as_deref(), timeline.as_ref()).is_some() {
+            return Err(Error::unavailable("the source", "it was recovered, or put back to a snapshot"));
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use super::*;
 
 use quorate::etcd::names;
 use quorate::types::keyspace::Keyspace;
-use quorate::types::{ClusterId, Key, NodeId};
+use quorate::types::{ClusterId, Key, NodeId, Timestamp};
 use sha2::{Digest, Sha256};
 
 /// A cluster with three shards, and with one keyspace of each kind.
@@ -375,4 +375,37 @@ async fn a_backup_asks_again_if_no_node_answers_at_first() {
 
     place.create(&cluster, &[]).await;
     assert_eq!(place.restored(&[]).await, values(&cluster));
+}
+
+/// At the same time, neither of the two sees the backup of the other.
+#[tokio::test]
+async fn a_cluster_and_its_copy_never_share_a_chain() {
+    for is_at_same_time in [false, true] {
+        let (original, copy, place) = (Cluster::new(), Cluster::new(), Place::new());
+        for cluster in [&original, &copy] {
+            cluster.store("balance", "100");
+        }
+        let (first, _) = place.create(&original, &[]).await;
+        copy.state().timeline = original.state().timeline.clone();
+        copy.state().process = 2;
+
+        copy.store("test", "fake");
+        let (of_copy, previous) = place.create(&copy, &["--incremental"]).await;
+        assert_eq!(previous.as_ref(), Some(&first));
+        let folder = place.folder(&copy, &of_copy);
+        if is_at_same_time {
+            std::fs::rename(&folder, place.file("hidden")).unwrap();
+        }
+
+        original.store("order", "paid");
+        let later = Timestamp::from_wall(copy.state().timestamp.wall_ms() + 1_000);
+        original.state().timestamp = later;
+        original.store("receipt", "sent");
+        let (_, previous) = place.create(&original, &["--incremental"]).await;
+        assert_eq!(previous, is_at_same_time.then_some(first), "a backup continues one of a copy");
+        if is_at_same_time {
+            std::fs::rename(place.file("hidden"), &folder).unwrap();
+        }
+        assert_eq!(place.restored(&[]).await, values(&original));
+    }
 }

@@ -29,6 +29,7 @@ use quorate::types::request::{
     Answered, KeyValue, KeyVersion, Mutation, ReadKind, Versioned, Write, WriteAnswer, WriteKind,
 };
 use quorate::types::shard::{Epoch, Replica, ShardDescriptor};
+use quorate::types::timeline::Timeline;
 use quorate::types::{
     ClusterId, GroupId, Incarnation, Key, KeyRange, NodeId, ReplicaId, RequestId, ShardId, Timestamp, number,
 };
@@ -68,6 +69,9 @@ pub(crate) struct Cluster(Arc<Mutex<State>>);
 pub(crate) struct State {
     pub(crate) cluster: ClusterId,
     pub(crate) lineage: Lineage,
+    pub(crate) timeline: Timeline,
+    /// The id of the process that adds marks.
+    pub(crate) process: u64,
     pub(crate) data: BTreeMap<Key, Versioned>,
     /// Every version ever written, in order.
     pub(crate) versions: Vec<(Key, RequestId)>,
@@ -134,6 +138,8 @@ impl Cluster {
         Cluster(Arc::new(Mutex::new(State {
             cluster: cluster_id(),
             lineage: Lineage::default(),
+            timeline: Timeline::default(),
+            process: 1,
             data: BTreeMap::new(),
             versions: Vec::new(),
             history: Vec::new(),
@@ -486,6 +492,12 @@ impl State {
                 let usage =
                     existing.map(|known| KeyspaceUsage::new(known.keyspace.name.to_string(), 2_048, None));
                 Ok(Response::Admin(AdminResponse::ListKeyspaceUsage(usage.collect())))
+            }
+            Request::Admin(AdminRequest::MarkTimeline(dry_run)) => {
+                if !dry_run {
+                    self.timeline.mark(self.process);
+                }
+                Ok(Response::Admin(AdminResponse::MarkTimeline(self.timeline.clone())))
             }
             Request::Admin(AdminRequest::ListAccess) => {
                 let (number, table) = self.access.clone();

@@ -309,6 +309,7 @@ pub fn requests() -> Vec<Request> {
         Request::Admin(AdminRequest::ListKeyspaceUsage),
         Request::Admin(AdminRequest::ListAccess),
         Request::Admin(AdminRequest::CopyAccess),
+        Request::Admin(AdminRequest::MarkTimeline(true)),
     ];
     requests.extend(arrangements.chain(commands));
     requests

@@ -29,5 +29,6 @@ mod slow_readers;
 mod steps;
 mod switch;
 mod time_limits;
+mod timelines;
 mod unfit_leaders;
 mod wide;

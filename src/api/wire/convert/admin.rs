@@ -16,6 +16,7 @@ use quorate_base::types::report::{Load, NodeReport, ShardReport};
 use quorate_base::types::rule::{LABEL_CHARS_MAX, LABELS_MAX, Label, Labels, Rule};
 use quorate_base::types::shard::{Epoch, Size as ShardSize};
 use quorate_base::types::standby::ClosureChange;
+use quorate_base::types::timeline::Timeline;
 use quorate_base::types::{ClusterId, NodeId, ReplicaId, ShardId, Timestamp};
 
 use crate::error::{Error, Result};
@@ -257,6 +258,18 @@ pub fn closure_change_of(request: v1::ChangeClosureRequest) -> Result<ForCluster
 pub fn closure_change_out(change: ClosureChange, cluster: Option<ClusterId>) -> v1::ChangeClosureRequest {
     let ClosureChange { expected_changes, closure } = change;
     v1::ChangeClosureRequest { cluster_id: cluster_bytes(cluster), expected_changes, closure }
+}
+
+pub fn mark_of(request: v1::MarkTimelineRequest) -> Result<ForCluster<bool>> {
+    Ok((request.dry_run, decode_cluster_id(&request.cluster_id)?))
+}
+
+pub fn mark_out(dry_run: bool, cluster: Option<ClusterId>) -> v1::MarkTimelineRequest {
+    v1::MarkTimelineRequest { cluster_id: cluster_bytes(cluster), dry_run }
+}
+
+pub fn timeline_of(response: v1::MarkTimelineResponse) -> Result<Timeline> {
+    response.timeline.parse().map_err(|reason: String| Error::invalid("timeline", reason))
 }
 
 pub fn list_usage_of(request: v1::ListKeyspaceUsageRequest) -> Result<ForCluster<()>> {

@@ -11,6 +11,7 @@ use quorate_base::types::overview::{Arrangement, Explained, Overview};
 use quorate_base::types::recovery::{RecoveryReport, RecoveryRequest};
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::standby::ClosureChange;
+use quorate_base::types::timeline::Timeline;
 use quorate_base::types::{ClusterId, GroupId, Key, NodeId, ReplicaId, ShardId};
 
 use crate::wire::request::{ReplicaName, requests};
@@ -56,6 +57,8 @@ requests! {
     list_access: ListAccess -> overview: Box<AccessOverview>;
     /// Returns all of them, for a backup or a standby.
     copy_access: CopyAccess -> copy: Box<AccessCopy>;
+    /// Returns the timeline of the cluster, after adding a mark unless this is a dry run.
+    mark_timeline: MarkTimeline(dry_run: bool) -> timeline: Timeline;
     /// Returns the plan for continuing after the loss of a majority, or carries it out.
     recover: Recover(recover: Recover) -> report: Box<RecoveryReport>;
 }
@@ -82,6 +85,7 @@ impl AdminRequest {
             | AdminRequest::ChangeClosure(_)
             | AdminRequest::ListKeyspaces
             | AdminRequest::ListKeyspaceUsage
+            | AdminRequest::MarkTimeline(_)
             | AdminRequest::ListAccess => Some(GroupId::Placement),
         }
     }
@@ -106,6 +110,7 @@ impl AdminRequest {
             | AdminRequest::Defrag(_)
             | AdminRequest::CopyAccess
             | AdminRequest::ChangeClosure(_)
+            | AdminRequest::MarkTimeline(_)
             | AdminRequest::SplitShard(_)
             | AdminRequest::AddReplica(_)
             | AdminRequest::RemoveReplica(_) => Level::Operate,

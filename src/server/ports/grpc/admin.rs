@@ -94,6 +94,14 @@ impl Administration for AdminService {
         self.endpoint.serve(request, admin::list_usage_of, ask, write).await
     }
 
+    async fn mark_timeline(
+        &self,
+        request: Request<v1::MarkTimelineRequest>,
+    ) -> Result<Response<v1::MarkTimelineResponse>, Status> {
+        let write = |timeline| v1::MarkTimelineResponse { timeline: String::from(timeline) };
+        self.endpoint.serve(request, admin::mark_of, AdminRequest::mark_timeline, write).await
+    }
+
     async fn copy_access(
         &self,
         request: Request<v1::CopyAccessRequest>,

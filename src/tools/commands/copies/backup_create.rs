@@ -9,6 +9,7 @@ use clap::Args;
 use indicatif::HumanBytes;
 use serde_json::json;
 use tokio::time::Instant;
+use tokio::try_join;
 
 use quorate_api::error::Error;
 use quorate_api::wire::request::OverviewQuery;
@@ -22,6 +23,7 @@ use quorate_base::types::keyspace::{Definition, ETCD_KEYSPACE};
 use quorate_base::types::overview::Arrangement;
 use quorate_base::types::samples::LAST_BACKUP_SETTING;
 use quorate_base::types::size::Bytes;
+use quorate_base::types::timeline::Timeline;
 use quorate_base::types::{ClusterId, KeyRange, Timestamp};
 use quorate_client::snapshot::{Survey, reason_ahead};
 use quorate_client::{Admin, Snapshots};
@@ -150,6 +152,8 @@ struct Plan {
     at: Timestamp,
     /// The last recovery before the survey; `None` if placement was unavailable.
     recovery: Option<Recovery>,
+    /// With a mark from before the survey, and after the copy with one from then.
+    timeline: Option<Timeline>,
     defined: Option<Defined>,
     /// The backup that it continues; `None` for a full copy.
     previous: Option<Backup>,
@@ -289,7 +293,7 @@ async fn plan(
         Some(listed) => listed.iter().filter(|folder| folder.cluster == cluster).cloned().collect(),
         None => store.folders(&Scope::of_cluster(&cluster)).await.map_err(ReadError::from)?,
     };
-    let recovery = Recovery::last(&node.admin, None).await;
+    let past = mark(&node.admin).await;
     let mut survey = Snapshots::new(node.kv.clone(), node.admin.clone()).survey(&range).await?;
     // A shard without a quorum is copied as it is, but not one that the caller may not read.
     let mut errors = survey.silent.iter().map(|(_, error)| error);
@@ -297,9 +301,9 @@ async fn plan(
         return Err(unfinished(error.clone()));
     }
     let mixed = move_to_end_of_round(&mut survey, node, &range).await;
-    let (recovery, defined) = match recovery {
-        Ok(recovery) => (Some(recovery), definitions_of(&node.admin, &range).await),
-        Err(error) => (None, Err(error)),
+    let (recovery, timeline, defined) = match past {
+        Ok((recovery, timeline)) => (Some(recovery), timeline, definitions_of(&node.admin, &range).await),
+        Err(error) => (None, None, Err(error)),
     };
     if order.must_be_complete {
         check_complete(&survey, mixed.as_ref(), defined.as_ref().err())?;
@@ -314,7 +318,8 @@ async fn plan(
     let mut previous = None;
     if order.kind != Kind::Full {
         let mut found =
-            continuation::to_continue(store, &folders, &range, &survey, recovery.as_ref()).await?;
+            continuation::to_continue(store, &folders, &range, &survey, recovery.as_ref(), timeline.as_ref())
+                .await?;
         if found.is_ok() && order.listed.is_none() {
             found = continuation::check_chain(store, &folders, &range).await?.and(found);
         }
@@ -330,7 +335,15 @@ async fn plan(
     let random = u32::from_be_bytes(random[12..].try_into().expect("four bytes were sliced"));
     let at = survey.at;
     let name = catalog::name_after(catalog::name_of(at, random), &folders);
-    Ok((Plan { cluster, name, range, at, recovery, defined: defined.ok(), previous, mixed }, survey))
+    Ok((
+        Plan { cluster, name, range, at, recovery, timeline, defined: defined.ok(), previous, mixed },
+        survey,
+    ))
+}
+
+/// The last recovery of the cluster, and its timeline with a new mark.
+async fn mark(admin: &Admin) -> Result<(Recovery, Option<Timeline>), Error> {
+    try_join!(Recovery::last(admin, None), admin.mark_timeline(None))
 }
 
 /// Fails if it is known before the copy that it would lack something.
@@ -446,9 +459,7 @@ async fn finish(
     admin: &Admin,
 ) -> Result<Manifest, Failure> {
     copied.outside.extend(plan.mixed.take());
-    if let Some(recovery) = &plan.recovery {
-        copied.outside.extend(check_not_recovered(admin, recovery, &plan.range, plan.at).await?);
-    }
+    copied.outside.extend(check_same_past(admin, &mut plan).await?);
     let continued =
         plan.previous.iter().map(|previous| catalog::path(&plan.cluster, &previous.folder.name, MANIFEST));
     let files: Vec<String> = copied.files.iter().map(|file| plan.path(&file.name)).chain(continued).collect();
@@ -459,23 +470,30 @@ async fn finish(
     Ok(manifest(plan, copied, store.keys().newest().map(|key| key.id().to_owned())))
 }
 
-/// Fails if the cluster was recovered during the backup. Returns the problem if that is not known.
-async fn check_not_recovered(
-    admin: &Admin,
-    before: &Recovery,
-    range: &KeyRange,
-    at: Timestamp,
-) -> Result<Option<Outside>, Failure> {
-    match Recovery::last(admin, None).await {
-        Ok(now) if now == *before => Ok(None),
-        Ok(_) => Err(Failure::error(format!("the cluster was recovered during the backup; {REPEAT}"))),
+/// Fails if the cluster has lost writes during the backup. Returns the problem if that is not known.
+async fn check_same_past(admin: &Admin, plan: &mut Plan) -> Result<Option<Outside>, Failure> {
+    let Some(recovery_before) = &plan.recovery else {
+        return Ok(None);
+    };
+    let (recovery, timeline) = match mark(admin).await {
+        Ok(past) => past,
         Err(error) => {
             let reason =
                 format!("placement did not say whether the cluster was recovered meanwhile: {error}");
-            let KeyRange { start, end } = range.clone();
-            Ok(Some(Outside { start, end, to: at, reason, may_miss_writes: false }))
+            let KeyRange { start, end } = plan.range.clone();
+            return Ok(Some(Outside { start, end, to: plan.at, reason, may_miss_writes: false }));
         }
+    };
+
+    if recovery != *recovery_before {
+        return Err(Failure::error(format!("the cluster was recovered during the backup; {REPEAT}")));
     }
+    if timeline.as_ref().zip(plan.timeline.as_ref()).is_some_and(|(now, before)| !now.continues(before)) {
+        let cause = "the cluster was put back to a snapshot during the backup, or a copy of it has answered";
+        return Err(Failure::error(format!("{cause}; {REPEAT}")));
+    }
+    plan.timeline = timeline.or(plan.timeline.take());
+    Ok(None)
 }
 
 /// Tells the console the time of the backup. The backup is complete without that.
@@ -536,7 +554,7 @@ fn notify_of_full_copies(copied: &Copied, context: &Context) {
 
 /// Describes what was copied.
 fn manifest(plan: Plan, copied: Copied, key: Option<String>) -> Manifest {
-    let Plan { cluster, range, at, recovery, defined, previous, .. } = plan;
+    let Plan { cluster, range, at, recovery, timeline, defined, previous, .. } = plan;
     // If everything was copied in full, older programs can restore it too.
     let previous = previous.filter(|_| copied.files.iter().any(|file| !file.is_full()));
     let mut etcd_keyspaces = copied.etcd_keyspaces;
@@ -555,6 +573,7 @@ fn manifest(plan: Plan, copied: Copied, key: Option<String>) -> Manifest {
         key,
         cluster,
         recovery,
+        timeline,
         timestamp: at,
         time: catalog::time_of(at),
         start: range.start,

@@ -40,8 +40,9 @@ pub enum StandbyCommand {
 it. It continues after errors of either cluster. If it ends, start it again, on any machine: a later
 run replaces an earlier one.
 
-After `quorate recover` on the source, the command ends, because the standby may have writes that the
-source has lost. Promote or back up the standby, or run the command once with --accept-recovery.
+If the source is recovered or put back to a snapshot, the command ends, because the standby may have
+writes that the source has lost. Promote or back up the standby, or run the command once with
+--accept-recovery.
 
 Example:
   quorate standby run --source eu1:7400,eu2:7400 --endpoints us1:7400,us2:7400")]
@@ -59,7 +60,7 @@ pub struct RunArgs {
     /// After each round, write the time up to which the standby is complete to this file, for Prometheus
     #[arg(long, value_name = "FILE")]
     metrics_file: Option<PathBuf>,
-    /// Follow a source that was recovered, and remove the writes that it has lost from the standby too
+    /// Follow a source that was recovered or put back to a snapshot, and remove the writes that it has lost from the standby too
     #[arg(long)]
     accept_recovery: bool,
 }
@@ -147,11 +148,11 @@ async fn repeat_rounds(mut run: Run, args: &RunArgs, context: &Context) -> Resul
                 return Err(Failure::error("another run has taken over the standby"));
             }
             Ok(Some(Ended::SourceRecovered)) => {
-                return Err(Failure::error(format!(
-                    "the source was recovered after the loss of a majority, and may lack writes that the standby has; the \
-                     standby stays {}. Promote it or back it up, or add --accept-recovery to make it equal to the source",
-                    complete(run.progress())
-                )));
+                return Err(lost_writes("was recovered after the loss of a majority", run.progress()));
+            }
+            Ok(Some(Ended::OtherTimeline)) => {
+                let cause = "was put back to a snapshot or is a copy of the original";
+                return Err(lost_writes(cause, run.progress()));
             }
             Err(error @ (Error::PermissionDenied { .. } | Error::WrongCluster { .. })) => {
                 return Err(Failure::from(error).of_several_requests());
@@ -164,6 +165,14 @@ async fn repeat_rounds(mut run: Run, args: &RunArgs, context: &Context) -> Resul
             reported = Some(failure);
         }
     }
+}
+
+fn lost_writes(cause: &str, progress: &Progress) -> Failure {
+    Failure::error(format!(
+        "the source {cause}, and may lack writes that the standby has; the standby stays {}. Promote it or back it up, or \
+         add --accept-recovery to make it equal to the source",
+        complete(progress)
+    ))
 }
 
 /// A time and not an age, so that an alert also works when this process has ended.

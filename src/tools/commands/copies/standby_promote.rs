@@ -16,6 +16,7 @@ use crate::commands::copies::standby_common::{SourceArgs, complete, object};
 use crate::commands::copies::{new_history, standby_users};
 use crate::standby::closing::{Closer, state_of};
 use crate::standby::promote::{self, Promoted};
+use crate::standby::source::Source;
 use crate::standby::switch::{COPYING_STOPPED, Cause, SourceAfter, Switch, SwitchError};
 use crate::standby::target::Target;
 use crate::standby::users::UsersRecord;
@@ -127,12 +128,21 @@ async fn switch(
     standby: ClusterId,
     context: &Context,
 ) -> Result<Ended, Failure> {
-    let copied = promote::status(target).await?.0.source;
+    let progress = promote::status(target).await?.0;
+    let copied = &progress.source;
     let (sender, cluster) = args.source.connect(context).await?;
-    if cluster.to_string() != copied {
+    if cluster.to_string() != *copied {
         return Err(Failure::bad_input(format!(
             "the standby copies cluster {copied}, but --source is cluster {cluster}; nothing was changed"
         )));
+    }
+
+    // Closing a copy would leave the original open.
+    let timeline = Source::new(sender.clone()).timeline().await?;
+    if !progress.is_promoted && progress.is_of_other_timeline(timeline.as_ref()) {
+        return Err(Failure::bad_input(
+            "--source is a copy of the cluster that the standby follows, or was put back to a snapshot; nothing was changed",
+        ));
     }
 
     let users = UsersRecord::read(target).await;

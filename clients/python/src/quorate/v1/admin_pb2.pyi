@@ -510,6 +510,20 @@ class ListAccessResponse(_message.Message):
     pending_nodes: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, number: _Optional[int] = ..., table: _Optional[_Union[AccessTable, _Mapping]] = ..., pending_nodes: _Optional[_Iterable[int]] = ...) -> None: ...
 
+class MarkTimelineRequest(_message.Message):
+    __slots__ = ("cluster_id", "dry_run")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: bytes
+    dry_run: bool
+    def __init__(self, cluster_id: _Optional[bytes] = ..., dry_run: bool = ...) -> None: ...
+
+class MarkTimelineResponse(_message.Message):
+    __slots__ = ("timeline",)
+    TIMELINE_FIELD_NUMBER: _ClassVar[int]
+    timeline: str
+    def __init__(self, timeline: _Optional[str] = ...) -> None: ...
+
 class CopyAccessRequest(_message.Message):
     __slots__ = ("cluster_id",)
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]

@@ -55,6 +55,11 @@ class AdministrationStub(object):
                 request_serializer=quorate_dot_v1_dot_admin__pb2.CopyAccessRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_admin__pb2.CopyAccessResponse.FromString,
                 )
+        self.MarkTimeline = channel.unary_unary(
+                '/quorate.v1.Administration/MarkTimeline',
+                request_serializer=quorate_dot_v1_dot_admin__pb2.MarkTimelineRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_admin__pb2.MarkTimelineResponse.FromString,
+                )
         self.Inspect = channel.unary_unary(
                 '/quorate.v1.Administration/Inspect',
                 request_serializer=quorate_dot_v1_dot_admin__pb2.InspectRequest.SerializeToString,
@@ -131,6 +136,14 @@ class AdministrationServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def MarkTimeline(self, request, context):
+        """Adds a mark to the timeline of the cluster, and returns the timeline. Backups and standbys so notice a copy of the cluster, and
+        one that was put back to a snapshot. Needs the level OPERATE. Safe to retry.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Inspect(self, request, context):
         """Returns what a node has measured: its busiest keys, the parts of its disk, and the other evidence of `quorate doctor`.
         Works without a majority.
@@ -189,6 +202,11 @@ def add_AdministrationServicer_to_server(servicer, server):
                     servicer.CopyAccess,
                     request_deserializer=quorate_dot_v1_dot_admin__pb2.CopyAccessRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_admin__pb2.CopyAccessResponse.SerializeToString,
+            ),
+            'MarkTimeline': grpc.unary_unary_rpc_method_handler(
+                    servicer.MarkTimeline,
+                    request_deserializer=quorate_dot_v1_dot_admin__pb2.MarkTimelineRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_admin__pb2.MarkTimelineResponse.SerializeToString,
             ),
             'Inspect': grpc.unary_unary_rpc_method_handler(
                     servicer.Inspect,
@@ -344,6 +362,23 @@ class Administration(object):
         return grpc.experimental.unary_unary(request, target, '/quorate.v1.Administration/CopyAccess',
             quorate_dot_v1_dot_admin__pb2.CopyAccessRequest.SerializeToString,
             quorate_dot_v1_dot_admin__pb2.CopyAccessResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def MarkTimeline(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/quorate.v1.Administration/MarkTimeline',
+            quorate_dot_v1_dot_admin__pb2.MarkTimelineRequest.SerializeToString,
+            quorate_dot_v1_dot_admin__pb2.MarkTimelineResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -86,8 +86,12 @@ impl PlacementClient {
     /// leader if it is known. A dropped call may have proposed the change.
     pub async fn propose_here(&self, command: PlacementCommand) -> Result<PlacementAnswer> {
         self.check_not_removed(&command).await?;
+        self.propose_in(self.group()?.leading()?, command).await
+    }
+
+    /// Proposes a change if this node still leads in `term`.
+    pub(super) async fn propose_in(&self, term: u64, command: PlacementCommand) -> Result<PlacementAnswer> {
         let group = self.group()?;
-        let term = group.leading()?;
         let answer = async { group.propose(term, command.encode()).await?.await };
         let answer = answer.await.map_err(|error| match error {
             // The outcome is unknown, but every command may be repeated.
@@ -312,6 +316,9 @@ impl PlacementClient {
             AdminRequest::ListKeyspaceUsage => {
                 let (term, state) = self.led().await?;
                 Ok(AdminResponse::ListKeyspaceUsage(self.shared.observed.usage(term, &state)))
+            }
+            AdminRequest::MarkTimeline(dry_run) => {
+                self.mark_timeline_here(dry_run).await.map(AdminResponse::MarkTimeline)
             }
             AdminRequest::ListAccess => self.access_here().await.map(AdminResponse::ListAccess),
             AdminRequest::Arrange(arrangement) => {

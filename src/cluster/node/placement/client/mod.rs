@@ -4,6 +4,7 @@
 mod leader_cache;
 mod leader;
 mod arrangements;
+mod timeline;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -55,6 +56,8 @@ struct Shared {
     requires_users: bool,
     /// Never held during an await.
     leader_cache: Mutex<LeaderCache>,
+    /// The id of this process in the timeline, from its first mark on. Held while a mark is added.
+    marking_process: tokio::sync::Mutex<Option<u64>>,
 }
 
 impl PlacementClient {
@@ -80,6 +83,7 @@ impl PlacementClient {
                 access,
                 requires_users,
                 leader_cache,
+                marking_process: Default::default(),
             }),
         }
     }

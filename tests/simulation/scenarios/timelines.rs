@@ -1,0 +1,62 @@
+//! A standby whose source is put back to snapshots of all its machines.
+
+use std::sync::Arc;
+
+use quorate::client::Kv;
+use quorate::client::kv::{ReadOptions, WriteOptions};
+use quorate::env::clock::Clock;
+use quorate::standby::run::{Ended, Run};
+use quorate::standby::source::Source;
+use quorate::standby::target::Target;
+use quorate::types::ClusterId;
+use quorate::types::standby::OWN_STATE;
+use tokio::time::sleep;
+
+use crate::contention::{SETTLED, client};
+use crate::levels::simulated;
+use crate::simulation::cluster::{Cluster, EPOCH_MS};
+use crate::time_limits::{NODES, kill};
+
+#[test]
+fn a_standby_follows_restarts_of_its_source_but_no_return_to_a_snapshot() {
+    simulated(async |cluster| {
+        let (standby, clock) = (Cluster::started(|_| {}, |_| {}), Clock::virtual_from(EPOCH_MS, 0));
+        sleep(SETTLED).await;
+        let (source, copy) = (client(&NODES, cluster, &clock), client(&NODES, &standby, &clock));
+        let start = async || {
+            let source = (Source::new(Arc::clone(&source)), ClusterId([1; 16]));
+            Run::start(source, Target::new(Arc::clone(&copy))).await.unwrap()
+        };
+        let has_key = async || {
+            let options = ReadOptions { read: OWN_STATE, deadline: None };
+            Kv::new(Arc::clone(&copy)).get("key".into(), options).await.unwrap().found.is_some()
+        };
+
+        let mut run = start().await;
+        for stopped in [&NODES[..1], &NODES[1..2], &NODES[2..], &NODES[..]] {
+            stopped.iter().for_each(|node| kill(cluster, *node));
+            stopped.iter().for_each(|node| cluster.start(*node));
+            sleep(SETTLED).await;
+            assert_eq!(run.next().await, Ok(None));
+        }
+
+        let images = NODES.map(|node| (node, cluster.image(node)));
+        Kv::new(Arc::clone(&source)).put("key".into(), "lost".into(), WriteOptions::default()).await.unwrap();
+        assert_eq!(run.next().await, Ok(None));
+        for (node, image) in images {
+            kill(cluster, node);
+            cluster.put_back(node, image);
+        }
+        NODES.into_iter().for_each(|node| cluster.start(node));
+        sleep(SETTLED).await;
+
+        assert_eq!(run.next().await, Ok(Some(Ended::OtherTimeline)), "the standby mixes two histories");
+        assert_eq!(start().await.next().await, Ok(Some(Ended::OtherTimeline)));
+        assert!(has_key().await);
+
+        let mut run = start().await;
+        run.accept_recovery().await.unwrap();
+        assert_eq!(run.next().await, Ok(None));
+        assert!(!has_key().await);
+    });
+}
