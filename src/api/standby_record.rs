@@ -77,6 +77,11 @@ impl Progress {
         source.zip(self.source_mark.as_ref()).is_some_and(|(source, mark)| !source.continues(mark))
     }
 
+    /// The source, unless a drill has left the clients with it.
+    pub fn followed_source(&self) -> Option<ClusterId> {
+        parse_cluster(&self.source).filter(|_| !self.is_drill)
+    }
+
     /// [`Progress::whole_at`], if it is at most this long before `now`.
     pub fn whole_within(&self, now: Timestamp, age_ms_max: u64) -> Option<Timestamp> {
         self.whole_at.filter(|at| *at <= now && now.wall_ms() - at.wall_ms() <= age_ms_max)
@@ -151,14 +156,21 @@ impl Closure {
 
 /// The cluster whose standby this one is or was, by the settings of placement. `None` after a drill.
 pub fn source_of(settings: &BTreeMap<String, String>) -> Option<ClusterId> {
-    let promotion =
-        settings.get(PROMOTION_SETTING).and_then(|stored| Progress::decode(stored.as_bytes()).ok());
-    if promotion.is_some_and(|promotion| promotion.is_drill) {
+    if is_drill(settings) {
         return None;
     }
+    parse_cluster(settings.get(SOURCE_SETTING)?)
+}
 
-    let id = u128::from_str_radix(settings.get(SOURCE_SETTING)?, 16).ok()?;
-    Some(ClusterId(id.to_be_bytes()))
+/// Whether this cluster is a standby that was promoted for practice, by the settings of placement.
+pub fn is_drill(settings: &BTreeMap<String, String>) -> bool {
+    let promotion =
+        settings.get(PROMOTION_SETTING).and_then(|stored| Progress::decode(stored.as_bytes()).ok());
+    promotion.is_some_and(|promotion| promotion.is_drill)
+}
+
+fn parse_cluster(text: &str) -> Option<ClusterId> {
+    Some(ClusterId(u128::from_str_radix(text, 16).ok()?.to_be_bytes()))
 }
 
 /// The keyspace of etcd clients to which a stored key belongs, and the key without its prefix.

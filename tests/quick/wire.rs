@@ -316,6 +316,7 @@ impl RecordingNode {
                     source: Some(ClusterId([8; 16])),
                     feature_level: 2,
                     is_standby: true,
+                    is_drill: true,
                     closure: Some("closed".to_owned()),
                     read_only_nodes: vec![NodeId(4)],
                     is_drained: Some(false),
@@ -679,7 +680,7 @@ fn node_status() -> NodeStatus {
         ready: true,
         free_bytes: 6,
         disk_full_in_s: Some(7),
-        lineage: Lineage { is_standby: true, source: Some(ClusterId([8; 16])) },
+        lineage: Lineage { is_standby: true, source: Some(ClusterId([8; 16])), is_drill: true },
         groups: vec![placement, group],
         members: vec![member(&identity(2), "a:1", "b:2")],
     }

@@ -2259,9 +2259,12 @@ pub struct StatusResponse {
     #[prost(bool, tag = "10")]
     pub is_standby: bool,
     /// The id of the cluster whose standby this one is, or was until its promotion; 16 bytes. Clients of that cluster follow
-    /// a promoted standby. Empty for other clusters, after a drill, and until a node that starts has reached placement.
+    /// a promoted standby. Empty for other clusters, after a drill, and until a new node has reached placement.
     #[prost(bytes = "bytes", tag = "11")]
     pub source_cluster_id: ::prost::bytes::Bytes,
+    /// Whether the cluster is a standby that was promoted for practice. Clients use it only if all their endpoints lead there.
+    #[prost(bool, tag = "12")]
+    pub is_drill: bool,
 }
 /// Transfers the leadership of a group.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7614,6 +7617,9 @@ pub struct ReportResponse {
     /// The id of the cluster whose standby this one is or was, 16 bytes; otherwise empty.
     #[prost(bytes = "bytes", tag = "21")]
     pub source_cluster_id: ::prost::bytes::Bytes,
+    /// Whether the cluster is a standby that was promoted for practice.
+    #[prost(bool, tag = "27")]
+    pub is_drill: bool,
     /// The ids of the nodes that may have read replicas only.
     #[prost(uint64, repeated, tag = "17")]
     pub read_only_nodes: ::prost::alloc::vec::Vec<u64>,

@@ -125,6 +125,8 @@ pub struct ReportReply {
     pub source: Option<ClusterId>,
     /// Whether the cluster is a standby that has not been promoted.
     pub is_standby: bool,
+    /// Whether the cluster is a standby that was promoted for practice.
+    pub is_drill: bool,
     /// Set while the cluster is closed, see [`CLOSURE_SETTING`](crate::types::standby::CLOSURE_SETTING).
     pub closure: Option<String>,
     /// The nodes that may have read replicas only.

@@ -152,11 +152,12 @@ pub(crate) async fn progress(host: &Host, until: Instant) -> Result<Option<Progr
     let get = KeyRequest::get(Get { key: PROGRESS_KEY, read: ReadKind::Linearizable });
     let (found, _) = ask_keys(host, get, Context::of_node(&host.cluster.access, until)).await?;
     let progress = found.map(|found| Progress::decode(&found.value)).transpose()?;
-    let progress = progress.filter(|progress| !progress.is_promoted);
-    if progress.is_none() {
-        host.cluster.standby.set_outdated();
+    if progress.as_ref().is_some_and(|progress| !progress.is_promoted) {
+        return Ok(progress);
     }
-    Ok(progress)
+
+    host.cluster.standby.set_outdated(progress.as_ref());
+    Ok(None)
 }
 
 fn refusal(progress: &Progress) -> Error {

@@ -57,7 +57,7 @@ impl TwoClusters {
 
     fn make_standby(&self, is_promoted: bool) {
         let source = Some(self.own.state().cluster);
-        self.other.state().lineage = Lineage { is_standby: !is_promoted, source };
+        self.other.state().lineage = Lineage { is_standby: !is_promoted, source, is_drill: false };
     }
 
     fn fail_own_nodes(&self, fault: impl Fn() -> Fault) {

@@ -244,6 +244,7 @@ pub fn status_out(status: NodeStatus) -> v1::StatusResponse {
         groups: status.groups.into_iter().map(encode_group_status).collect(),
         members: status.members.into_iter().map(encode_member).collect(),
         is_standby: status.lineage.is_standby,
+        is_drill: status.lineage.is_drill,
         source_cluster_id: cluster_bytes(status.lineage.source),
     }
 }
@@ -263,6 +264,7 @@ pub fn status_of(response: v1::StatusResponse) -> Result<NodeStatus> {
         members: members.collect::<Result<_>>()?,
         lineage: Lineage {
             is_standby: response.is_standby,
+            is_drill: response.is_drill,
             source: decode_cluster_id(&response.source_cluster_id)?,
         },
     })

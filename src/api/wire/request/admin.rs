@@ -175,8 +175,10 @@ pub struct NodeStatus {
 pub struct Lineage {
     /// Whether the cluster is a standby that has not been promoted.
     pub is_standby: bool,
-    /// Its source, also after a promotion that was no drill. A node that starts learns it from placement.
+    /// Its source, also after a promotion that was no drill. A new node learns it from placement.
     pub source: Option<ClusterId>,
+    /// Whether the cluster is a standby that was promoted for practice.
+    pub is_drill: bool,
 }
 
 /// One replica on a node, and its group.

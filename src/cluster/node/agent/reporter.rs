@@ -227,10 +227,9 @@ impl Reporter {
             self.reported.snapshot_throttle.set(orders.snapshot_bytes_per_second);
             metrics::limited_keyspaces(&orders.limits.usage);
             self.reported.limits.send_replace(orders.limits);
-            self.reported
-                .standby
-                .learn_lineage(Lineage { is_standby: orders.is_standby, source: orders.source });
-            self.reported.standby.learn(orders.is_standby).await;
+            let lineage =
+                Lineage { is_standby: orders.is_standby, source: orders.source, is_drill: orders.is_drill };
+            self.reported.standby.learn(lineage).await;
             // After the mark of a standby, since a new node admits requests from here on.
             self.reported.closure.learn(orders.closure).await;
             self.members.read_only().learn(orders.read_only_nodes).await;

@@ -125,7 +125,7 @@ class GroupStatus(_message.Message):
     def __init__(self, group: _Optional[int] = ..., replica: _Optional[int] = ..., role: _Optional[str] = ..., leader: _Optional[int] = ..., term: _Optional[int] = ..., last_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., purged_index: _Optional[int] = ..., shard: _Optional[_Union[ShardDescriptor, _Mapping]] = ..., state_hash: _Optional[int] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("cluster_id", "member", "version", "uptime_s", "ready", "free_bytes", "groups", "members", "disk_full_in_s", "is_standby", "source_cluster_id")
+    __slots__ = ("cluster_id", "member", "version", "uptime_s", "ready", "free_bytes", "groups", "members", "disk_full_in_s", "is_standby", "source_cluster_id", "is_drill")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     MEMBER_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -137,6 +137,7 @@ class StatusResponse(_message.Message):
     DISK_FULL_IN_S_FIELD_NUMBER: _ClassVar[int]
     IS_STANDBY_FIELD_NUMBER: _ClassVar[int]
     SOURCE_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    IS_DRILL_FIELD_NUMBER: _ClassVar[int]
     cluster_id: bytes
     member: Member
     version: str
@@ -148,7 +149,8 @@ class StatusResponse(_message.Message):
     disk_full_in_s: int
     is_standby: bool
     source_cluster_id: bytes
-    def __init__(self, cluster_id: _Optional[bytes] = ..., member: _Optional[_Union[Member, _Mapping]] = ..., version: _Optional[str] = ..., uptime_s: _Optional[int] = ..., ready: bool = ..., free_bytes: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupStatus, _Mapping]]] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., disk_full_in_s: _Optional[int] = ..., is_standby: bool = ..., source_cluster_id: _Optional[bytes] = ...) -> None: ...
+    is_drill: bool
+    def __init__(self, cluster_id: _Optional[bytes] = ..., member: _Optional[_Union[Member, _Mapping]] = ..., version: _Optional[str] = ..., uptime_s: _Optional[int] = ..., ready: bool = ..., free_bytes: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupStatus, _Mapping]]] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., disk_full_in_s: _Optional[int] = ..., is_standby: bool = ..., source_cluster_id: _Optional[bytes] = ..., is_drill: bool = ...) -> None: ...
 
 class TransferLeaderRequest(_message.Message):
     __slots__ = ("group", "to", "cluster_id")

@@ -148,6 +148,7 @@ impl PlacementClient {
             feature_level: self.shared.observed.feature_level(term, &state),
             limits: self.shared.observed.limits(term, &state),
             is_standby: standby::is_marked(state.settings()),
+            is_drill: standby_record::is_drill(state.settings()),
             closure: state.settings().get(standby::CLOSURE_SETTING).cloned(),
             read_only_nodes: read_only::nodes(&state),
             is_drained: Some(state.node(node).duty != Duty::Serve),
