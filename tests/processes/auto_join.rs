@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use quorate::testkit::processes::TOKEN;
+use quorate::testkit::processes::{Processes, TOKEN};
 use quorate::types::NodeId;
 
 use crate::support::{READY, Rig, run, try_run, until};
@@ -92,7 +92,12 @@ async fn emptied_listed_nodes_form_no_cluster_beside_a_node_that_may_have_one() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_only_listed_node_joins_the_cluster_that_calls_it_after_it_was_emptied() {
-    let mut rig = Rig::start_nodes(1, &["--auto-join"]).await;
+    let make = |options| {
+        let mut processes = Processes::new(options).unwrap();
+        processes.set_arguments(0, &["--join", &processes.node_address(0)]);
+        processes
+    };
+    let mut rig = Rig::start_with(1, &["--auto-join"], make).await;
     let list = format!("n1={}", rig.processes.node_address(0));
     for _ in 0..2 {
         let added = rig.add(TOKEN);
@@ -108,4 +113,22 @@ async fn the_only_listed_node_joins_the_cluster_that_calls_it_after_it_was_empti
     rig.processes.start(0).unwrap();
     assert_eq!(rig.ready(&[0]).await[0].cluster, cluster);
     assert_eq!(run(&rig.processes.client_address(0), "get greeting").await.trim_end(), "hello");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_data_is_refused_without_join() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut rig = four_nodes(directory.path());
+    rig.processes.start_all().unwrap();
+    rig.ready(&[0, 1, 2, 3]).await;
+
+    rig.processes.kill(0).unwrap();
+    rig.processes.set_arguments(0, &[]);
+    rig.processes.start(0).unwrap();
+    rig.ready(&[0]).await;
+
+    rig.processes.kill(0).unwrap();
+    rig.processes.wipe(0).unwrap();
+    rig.processes.start(0).unwrap();
+    wait_logged(&rig, 0, "a node without data also needs --join", 0).await;
 }

@@ -19,6 +19,7 @@ use quorate::error::{Error, Result};
 use quorate::node::members::formation::{Formation, NextAction};
 use quorate::node::members::formation_driver::{FormationError, FormationHandle, Setup, prepare};
 use quorate::node::members::formation_refusal::{FormationRefusal, WaitReason};
+use quorate::node::members::founding::check_address;
 use quorate::node::members::identity::{DataDirectory, IdentityError};
 use quorate::node::members::initial_nodes::{
     FormationRecord, Formed, InitialNodeList, ListedNode, hash_of_listed,
@@ -30,7 +31,7 @@ use quorate::types::node::Member;
 use quorate::types::{ClusterId, Incarnation, KeyRange, NodeId};
 use quorate::wire::request::{
     AppendRequest, AppendResponse, Call, Channel, FormRequest, FormResponse, InitialNode, InternalRequest,
-    InternalResponse, Request, Response, Route, Service, SnapshotHeader,
+    InternalResponse, Introduction, Request, Response, Route, Service, SnapshotHeader,
 };
 
 fn listed(count: usize) -> Vec<ListedNode> {
@@ -733,6 +734,48 @@ async fn a_single_node_forms_at_once() {
     let home = NodeDisks::new(2);
     let formed = home.run(0, 1, 1).await.unwrap();
     assert_eq!(formed.initial_nodes.len(), 1);
+}
+
+/// A member of a cluster with the token `t` introduces itself at the address of the first node.
+fn introduction() -> FormRequest {
+    let from = initial_node(1, Incarnation([2; 16]));
+    let InitialNode { name, incarnation, node_address, client_address } = from.clone();
+    let introduction = Introduction {
+        cluster: ClusterId([7; 16]),
+        member: Member { id: NodeId(2), incarnation, name, node_address, client_address },
+        starts: Vec::new(),
+        dry_run: false,
+        addresses_hash: 0,
+    };
+    let introduction = Some(Box::new(introduction));
+    FormRequest { token: "t".into(), list: ClusterId([0; 16]), from, confirmed: None, introduction }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_founds_no_cluster_alone_at_an_address_that_members_call() {
+    // The number of listed nodes, the token, whether the node is refused, and after how many seconds it knows.
+    let cases = [
+        (0, "t", true, 3),
+        (1, "t", true, 3),
+        (0, "quorate", true, 3),
+        (0, "new", false, 5),
+        (3, "t", false, 0),
+    ];
+    for (count, token, is_refused, seconds) in cases {
+        let home = NodeDisks::new(1);
+        let setup = Setup { token: token.into(), ..home.setup(0, count) };
+        let directory = home.directory(0, 1).unwrap();
+        let (handle, _driver) = prepare(setup.clone(), directory, Arc::new(home.wires.clone())).unwrap();
+
+        let began = tokio::time::Instant::now();
+        let check = async { (check_address(&setup, &handle).await, began.elapsed().as_secs()) };
+        let call = async {
+            tokio::time::sleep(Duration::from_secs(3)).await;
+            handle.answer(&introduction()).await
+        };
+        let ((checked, took), _) = tokio::join!(check, call);
+        assert_eq!((checked.is_err(), took), (is_refused, seconds), "{count} listed, token {token}");
+    }
 }
 
 /// Each write during formation fails halfway once on each node. Then all nodes lose power.

@@ -16,7 +16,7 @@ use quorate_cluster::node::members::initial_nodes::Formed;
 use quorate_cluster::node::members::introductions::{CopiedDirectory, Introductions};
 use quorate_cluster::node::members::layout::{InitialLayout, layout};
 use quorate_cluster::node::members::member_list::Members;
-use quorate_cluster::node::members::{auto_join, formation_driver, joining, releases};
+use quorate_cluster::node::members::{auto_join, formation_driver, founding, joining, releases};
 
 use crate::host_cell::HostCell;
 use crate::start::options::Options;
@@ -56,7 +56,7 @@ impl Membership {
         let setup = formation_setup(options);
         let hints = setup.hints();
         let FoundCluster { formation, formed, mut directory, reported } =
-            find_cluster(setup, directory, node, channel).await?;
+            find_cluster(options, setup, directory, node, channel).await?;
 
         let member = set_identity(options, &formed, &directory, &process.identity)?;
         let members =
@@ -120,18 +120,28 @@ pub(super) async fn open_directory(process: &Process) -> Result<DataDirectory, S
 }
 
 async fn find_cluster(
+    options: &Options,
     setup: Setup,
     directory: DataDirectory,
     node: &HostCell,
     channel: &Arc<dyn Channel>,
 ) -> Result<FoundCluster, StartError> {
     let (setup, directory, reported) = maybe_join(setup, directory, channel).await?;
+    let is_new = directory.formed().is_none();
+    if is_new {
+        options.check_first_start()?;
+    }
+
     let (formation, driver) = formation_driver::prepare(setup.clone(), directory, Arc::clone(channel))?;
     node.form(formation.clone());
 
     if setup.auto_join {
         let (formed, directory, reported) = auto_join::run(&setup, driver, channel).await?;
         return Ok(FoundCluster { formation, formed, directory, reported });
+    }
+
+    if is_new && options.listens_beyond_loopback() {
+        founding::check_address(&setup, &formation).await?;
     }
     let (formed, directory) = driver.run().await?;
     Ok(FoundCluster { formation, formed, directory, reported })

@@ -86,6 +86,7 @@ pub struct Running {
 /// Checks the options as a first start does, without the data directory and the ports.
 pub async fn check(options: &Options) -> Result<(), StartError> {
     options.validate()?;
+    options.check_first_start()?;
     certificates::open(options.tls()?, Clock::system()).await?;
     let setup = formation_setup(options);
     let may_form = if setup.auto_join { setup.is_listed() } else { setup.join.is_empty() };

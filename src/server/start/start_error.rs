@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use quorate_api::wire::tls::directory::TlsError;
 use quorate_cluster::node::members::auto_join::AutoJoinError;
 use quorate_cluster::node::members::formation_driver::FormationError;
+use quorate_cluster::node::members::founding::AddressInUse;
 use quorate_cluster::node::members::identity::IdentityError;
 use quorate_cluster::node::members::introductions::CopiedDirectory;
 use quorate_cluster::node::members::joining::JoinError;
@@ -27,6 +28,9 @@ pub enum StartError {
     /// The cluster could not be formed.
     #[error(transparent)]
     Formation(#[from] FormationError),
+    /// The node would found a second cluster.
+    #[error(transparent)]
+    AddressInUse(#[from] AddressInUse),
     /// The storage engine could not be opened.
     #[error(transparent)]
     Engine(#[from] OpenError),
@@ -71,6 +75,7 @@ impl StartError {
         match self {
             StartError::Options(_)
             | StartError::Formation(_)
+            | StartError::AddressInUse(_)
             | StartError::CopiedDirectory(_)
             | StartError::OutdatedNode(_)
             | StartError::Tls(_)

@@ -2,7 +2,7 @@
 //!
 //! A listed node takes part in forming a cluster only after every address of `--join` has answered without one. A silent
 //! address may belong to a node that has the data, and an empty cluster beside it would report that keys do not exist.
-//! Without `--join`, it first listens for a while: the members of a cluster call the address of a node that has lost its disk.
+//! The only listed node first listens for members that call its address, see `founding.rs`.
 //!
 //! A node may join although it has confirmed a list, unless that list has formed the cluster: it has never voted under an id
 //! of that list.
@@ -13,16 +13,16 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::net::lookup_host;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{info, warn};
+use tracing::info;
 
 use quorate_api::wire::request::{Call, Channel, FormRequest, FormResponse, InternalRequest};
 use quorate_base::types::ClusterId;
 use quorate_base::types::node::Member;
 
-use crate::node::members::formation_driver::{FormationDriver, FormationError, FormationHandle, Setup};
+use crate::node::members::formation_driver::{FormationDriver, FormationError, Setup};
+use crate::node::members::founding::listen_if_alone;
 use crate::node::members::identity::DataDirectory;
 use crate::node::members::initial_nodes::{Formed, InitialNodeList};
-use crate::node::members::introductions::ALL_INTRODUCED;
 use crate::node::members::joining;
 use crate::node::members::joining::JoinError;
 
@@ -84,8 +84,8 @@ pub async fn run(
     channel: &Arc<dyn Channel>,
 ) -> Result<(Formed, DataDirectory, Vec<Member>), AutoJoinError> {
     let mut next_report = Instant::now();
-    if setup.join.is_empty() && setup.is_listed() && driver.directory().formed().is_none() {
-        listen(&driver.handle()).await;
+    if driver.directory().formed().is_none() {
+        listen_if_alone(setup, &driver.handle()).await;
     }
     loop {
         if let Some(formed) = driver.directory().formed() {
@@ -109,18 +109,6 @@ pub async fn run(
             }
             Decision::Wait(_) => {}
         }
-        sleep(SEARCH_PAUSE).await;
-    }
-}
-
-/// Returns when a member of a cluster has called, or every running one would have.
-async fn listen(handle: &FormationHandle) {
-    warn!(
-        "--auto-join without --join: with an empty disk, this node forms a second cluster if no node of the first one \
-         is running; add --join with the addresses of all nodes"
-    );
-    let until = Instant::now() + ALL_INTRODUCED;
-    while handle.caller().is_none() && Instant::now() < until {
         sleep(SEARCH_PAUSE).await;
     }
 }

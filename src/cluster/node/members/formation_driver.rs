@@ -23,6 +23,9 @@ use crate::node::members::identity::{DataDirectory, IdentityError};
 use crate::node::members::initial_nodes::{FormationRecord, Formed, ListedNode, hash_of_listed};
 use crate::node::members::introductions::Introductions;
 
+/// The token of a node whose options name none.
+pub const DEFAULT_TOKEN: &str = "quorate";
+
 /// How often a listed node without a pending call is called.
 const DIAL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -113,7 +116,7 @@ struct Shared {
     introductions: OnceLock<Introductions>,
     /// The token in this node's options.
     token: String,
-    /// The address of the last member of a cluster with that token that has introduced itself.
+    /// The address of the last member of a cluster that has introduced itself. See [`FormationHandle::caller`].
     caller: Mutex<Option<String>>,
 }
 
@@ -133,7 +136,9 @@ impl FormationHandle {
             FormationState::Unlisted(own) => FormResponse::Forming(own.clone()),
             FormationState::Formed(response) => response.clone(),
         };
-        if request.introduction.is_some() && request.token == self.shared.token {
+        // The token matters only at the first start, so it may have been removed from the options since.
+        let is_meant = request.token == self.shared.token || self.shared.token == DEFAULT_TOKEN;
+        if request.introduction.is_some() && is_meant {
             *self.shared.caller.locked() = Some(request.from.node_address.clone());
         }
         self.shared.changed.notify_one();
@@ -158,7 +163,7 @@ impl FormationHandle {
         starting()
     }
 
-    /// The address of a node that has a cluster with this node's token, and takes this address for that of a member.
+    /// The address of a node that takes this address for that of a member, unless the tokens tell their clusters apart.
     pub(super) fn caller(&self) -> Option<String> {
         self.shared.caller.locked().clone()
     }

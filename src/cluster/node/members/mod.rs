@@ -16,6 +16,7 @@
 //! | `closure.rs` | whether the cluster is closed for the promotion of its standby |
 //! | `introductions.rs` | announces this node's address and start to the other nodes |
 //! | `formation_driver.rs` | forms the cluster at the first start |
+//! | `founding.rs` | keeps a node that has lost its disk from founding a second cluster |
 //! | `joining.rs` | joins an existing cluster |
 //! | `auto_join.rs` | searches for the cluster, and then joins or forms it |
 //! | `releases.rs` | refuses to start beside a node of a release that is too old |
@@ -36,6 +37,7 @@ pub mod standby;
 pub mod closure;
 pub mod introductions;
 pub mod formation_driver;
+pub mod founding;
 pub mod joining;
 pub mod auto_join;
 pub mod releases;

@@ -51,6 +51,21 @@ impl Options {
         Ok(())
     }
 
+    /// Checks what matters only to a node that belongs to no cluster yet.
+    pub(crate) fn check_first_start(&self) -> Result<(), OptionError> {
+        if self.auto_join && self.join.0.is_empty() {
+            let reason = "a node without data also needs --join with the addresses of all nodes, or it could form a second \
+                          cluster while they are down; if this node had data, check that the disk of --data-dir is mounted";
+            return rejected("auto_join", true, reason);
+        }
+        Ok(())
+    }
+
+    /// Whether nodes on other machines can call this one.
+    pub(crate) fn listens_beyond_loopback(&self) -> bool {
+        !is_loopback(self.listen_node.ip())
+    }
+
     /// `None`: the node has no TLS.
     pub(crate) fn tls(&self) -> Result<Option<NodeTlsOptions>, OptionError> {
         let needs_dir = "needs --tls-dir, which has the certificate of the node";

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use quorate_base::types::command::command_with;
 use quorate_base::types::node::Role;
 use quorate_base::types::size::Bytes;
+use quorate_cluster::node::members::formation_driver::DEFAULT_TOKEN;
 use quorate_storage::engine::disk::EngineKind;
 
 use crate::access::writes::AuditedPrefixes;
@@ -114,7 +115,7 @@ options! {
         initial_cluster: InitialCluster = InitialCluster::default(), "LIST";
 
         /// Distinguishes clusters with the same --initial-cluster; the same on each node
-        initial_cluster_token: String = "quorate".into(), "TOKEN";
+        initial_cluster_token: String = DEFAULT_TOKEN.into(), "TOKEN";
 
         /// Join an existing cluster through these node addresses: host:7401,host:7401. Without --auto-join,
         /// --initial-cluster is then only used to find nodes
@@ -122,7 +123,7 @@ options! {
 
         /// Let a node without data join the cluster with its token, if a node of --initial-cluster or --join has one.
         /// Otherwise the listed nodes form it, once every address of --join answers. A removed node moves its data to a
-        /// subdirectory and joins as a new node
+        /// subdirectory and joins as a new node. Needs --join
         auto_join: bool = false, "BOOL";
 
         /// Labels of the node for placement rules, such as its zone: zone=a,disk=ssd. A label without a value is ignored.
