@@ -127,7 +127,7 @@ func (c *Client) get(ctx context.Context, call, key string, opts []Option) (Time
 	}
 
 	message := &getRequest{Key: key, Read: o.read, Keyspace: c.keyspace, Freshness: o.freshness}
-	get := request{method: c.method(methodGet), body: encode(message)}
+	get := request{method: c.method(methodGet), body: encode(message), isFollowerRead: isFollowerRead(message)}
 	if !o.has(optionsOfRead) && !c.isUrgent {
 		get.target = target{keyspace: c.keyspace, key: key, isRead: true}
 	}
@@ -238,10 +238,23 @@ func (c *Client) History(ctx context.Context, key string, opts ...Option) (Histo
 	}
 }
 
+func isFollowerRead(message any) bool {
+	switch m := message.(type) {
+	case *getRequest:
+		return m.Read == readFollower
+	case *batchGetRequest:
+		return m.Read == readFollower
+	case *scanRequest:
+		return m.Read == readFollower
+	}
+	return false
+}
+
 func read[R any](
 	ctx context.Context, c *Client, m *method, message any, pin *clusterPin, isComplete func(*R) bool,
 ) ([]R, error) {
-	responses, f := send(ctx, c.sender, request{method: c.method(m), body: encode(message), pin: pin}, isComplete)
+	r := request{method: c.method(m), body: encode(message), pin: pin, isFollowerRead: isFollowerRead(message)}
+	responses, f := send(ctx, c.sender, r, isComplete)
 	if f != nil {
 		return nil, f.toError()
 	}

@@ -19,6 +19,8 @@ func votesNeeded(own, other identity, endpoints int, isOwnRequired bool) int {
 	case isOwnRequired:
 		// The client does not go there. It only stops waiting for its own cluster.
 		return majority
+	case other.isDrill:
+		return endpoints
 	case own.isStandby && own.hasSource(other):
 		return 1
 	case other.isStandby && !own.isStandby:
@@ -36,14 +38,19 @@ type identity struct {
 	id        []byte
 	source    []byte // of a standby, also after its promotion
 	isStandby bool   // until its promotion
+	isDrill   bool
 }
 
 func identityOf(status *statusResponse) identity {
-	return identity{status.ClusterID, status.SourceClusterID, status.IsStandby}
+	return identity{status.ClusterID, status.SourceClusterID, status.IsStandby, status.IsDrill}
 }
 
 func (i identity) hasSource(other identity) bool {
 	return len(i.source) > 0 && bytes.Equal(i.source, other.id)
+}
+
+func (i identity) isPromoted() bool {
+	return !i.isStandby && len(i.source) > 0
 }
 
 // succeeds reports whether this is the promoted standby of another cluster.

@@ -60,6 +60,7 @@ func TestClientLeavesAStandbyForItsSourceAndGoesBackForGoodAtThePromotion(t *tes
 			return string(db.sender.routes.identity().id)
 		}
 		n.set(nodeOfStandby, "n3")
+		db.sender.routes.noteSuccess()
 		db.sender.routes.follow("n3", nil, n.status("n3"))
 		equal(t, clusterLater(), "own")
 

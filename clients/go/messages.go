@@ -314,6 +314,7 @@ type statusResponse struct {
 
 	IsStandby       bool   `pb:"10"`
 	SourceClusterID []byte `pb:"11"`
+	IsDrill         bool   `pb:"12"`
 }
 
 type member struct {

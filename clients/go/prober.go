@@ -31,7 +31,7 @@ func (p *prober) launch(address string, isFirst bool) {
 		// The opening of the first connection outlasts the search, so that even a very slow link gets one.
 		result := s.transport.probe(p.ctx, address, isFirst)
 		if result.failure == nil || !s.isSilence(address, result.failure, began) {
-			result.rank = rankOf(result, p.cluster, s.routes.given[0])
+			result.rank = rankOf(result, p.cluster)
 		}
 		p.results <- result
 	}()
@@ -84,9 +84,8 @@ func (p *prober) probeOthers(first string) {
 		}
 
 		// While no probe has ended, the link may be slow or down, and a new search would not help.
-		wait, isLimited := patienceAfter(p.best.rank, len(p.unprobed) == 0)
-		if isLimited && end == nil && len(p.received) > 0 {
-			end = time.After(wait)
+		if len(p.unprobed) == 0 && end == nil && len(p.received) > 0 {
+			end = time.After(fallbackWait)
 		}
 	}
 }
@@ -106,8 +105,6 @@ func (p *prober) settle() {
 		all = append(all, <-p.results)
 	}
 	for _, result := range all {
-		if result.settle != nil {
-			result.settle(result.address == p.best.address && p.best.rank > rankRefused)
-		}
+		result.keepConn(result.address == p.best.address && p.best.rank > rankRefused)
 	}
 }

@@ -23,8 +23,6 @@ const (
 	rankRefused
 	rankOtherCluster
 	rankNotReady
-	// The client knows no cluster yet, and this ready node may belong to a standby of the first endpoint.
-	rankReadyElsewhere
 	rankReady
 )
 
@@ -36,6 +34,12 @@ type probeResult struct {
 	rank    rank
 	// settle keeps or closes the connection. It is nil unless the probe has opened one of its own.
 	settle func(isKept bool)
+}
+
+func (r probeResult) keepConn(isKept bool) {
+	if r.settle != nil {
+		r.settle(isKept)
+	}
 }
 
 // probeOrder takes addresses from each third of a list in turn, since lists are ordered by zone. The order within
@@ -61,8 +65,8 @@ func probeOrder(addresses []string, shuffle func(count int, swap func(i, j int))
 	return order
 }
 
-// rankOf judges the answer of a node. The cluster is unknownCluster for a new client.
-func rankOf(result probeResult, cluster []byte, firstEndpoint string) rank {
+// rankOf judges the answer of a node. The cluster is unknownCluster until a node has reported its status.
+func rankOf(result probeResult, cluster []byte) rank {
 	if f := result.failure; f != nil {
 		if f.isFromNode && f.reason != "WRONG_CLUSTER" {
 			return rankNotReady
@@ -71,14 +75,11 @@ func rankOf(result probeResult, cluster []byte, firstEndpoint string) rank {
 	}
 
 	isNew := bytes.Equal(cluster, unknownCluster)
-	names := func(address string) bool { return advertises(result.status.Members, address) }
 	switch {
 	case !isNew && !bytes.Equal(result.status.ClusterID, cluster):
 		return rankOtherCluster
 	case !result.status.Ready:
 		return rankNotReady
-	case isNew && names(result.address) && !names(firstEndpoint):
-		return rankReadyElsewhere
 	default:
 		return rankReady
 	}
@@ -90,14 +91,4 @@ func moreUsefulRefusal(earlier, later *failure) *failure {
 		return earlier
 	}
 	return later
-}
-
-// patienceAfter returns how long a search still waits with its best result so far, and false if it has no limit.
-func patienceAfter(best rank, hasProbedAll bool) (time.Duration, bool) {
-	switch best {
-	case rankReadyElsewhere:
-		return probeInterval, true
-	default:
-		return fallbackWait, hasProbedAll
-	}
 }

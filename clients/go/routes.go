@@ -27,6 +27,7 @@ type routes struct {
 	mu         sync.RWMutex
 	addresses  []string // the given ones first
 	current    string
+	certainty  certainty
 	own        identity // the id is empty until a node has answered
 	members    []member
 	nodeAt     map[string]uint64 // the node that has last answered at each given address
@@ -41,6 +42,9 @@ func newRoutes(given []string, cluster []byte) *routes {
 		}
 	}
 	r.addresses = r.given
+	if len(r.given) == 1 {
+		r.certainty = choiceFinal
+	}
 	return r
 }
 
@@ -175,6 +179,36 @@ const idsBytes = 36
 // withCluster returns a copy of a request that names the expected cluster.
 func withCluster(request []byte, m *method, cluster []byte) []byte {
 	return appendBytes(append(make([]byte, 0, len(request)+idsBytes), request...), m.clusterField, cluster)
+}
+
+// serves reports whether the client has chosen a cluster for a request. A standby answers it unless it needsSource.
+func (r *routes) serves(needsSource bool) bool {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	return r.certainty == choiceFinal || r.certainty == choiceProvisional && !needsSource
+}
+
+// choose begins at an entry of the cluster that has given an answer. Both are zero if a required cluster is silent.
+func (r *routes) choose(c certainty, entry, answer probeResult) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	if r.certainty == choiceFinal {
+		return
+	}
+	r.certainty = c
+	if answer.status != nil {
+		r.current = entry.address
+		clear(r.nodeAt)
+		r.adopt(answer.address, answer.status)
+	}
+}
+
+// noteSuccess ends the choice of a client whose request was answered although no endpoint reports its status.
+func (r *routes) noteSuccess() {
+	if !r.serves(false) {
+		r.choose(choiceFinal, probeResult{}, probeResult{})
+	}
 }
 
 // follow moves to the cluster of a status, unless the client requires its own or has left that meanwhile.

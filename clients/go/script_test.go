@@ -36,6 +36,7 @@ func scriptedAt(t *testing.T, endpoints []string, answers []any, test func(*test
 	synctest.Test(t, func(t *testing.T) {
 		s := &script{answers: answers, statuses: map[string]*statusResponse{}}
 		routes := newRoutes(endpoints, nil)
+		routes.noteSuccess()
 		routes.learn("a", &statusResponse{ClusterID: []byte("cluster"), Ready: true, Members: []member{{ClientAddress: "b"}, {ClientAddress: "c"}}})
 		db := &Client{sender: newSender(s, routes, 10*time.Second, slog.New(slog.DiscardHandler))}
 		defer db.Close()

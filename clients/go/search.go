@@ -147,7 +147,7 @@ func (s *searcher) confirm(ctx context.Context, address string) (string, *failur
 func (s *searcher) hasFoundReady(address string) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.answers[address].rank >= rankReadyElsewhere
+	return s.answers[address].rank == rankReady
 }
 
 // check returns the search to wait for, or nil if the address is not in doubt.

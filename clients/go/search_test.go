@@ -198,14 +198,15 @@ func putsWithin(t *testing.T, limit time.Duration, db *Client, n *network) strin
 }
 
 func learnCluster(db *Client, n *network) {
+	db.sender.routes.noteSuccess()
 	db.sender.routes.learn(n.addresses[0], n.status(n.addresses[0]))
 }
 
 func TestNewClientPassesASilentThirdOfItsEndpoints(t *testing.T) {
 	onNetwork(t, 100, func(t *testing.T, db *Client, n *network) {
 		n.set(nodeSilent, n.addresses[:33]...)
-		putsWithin(t, attemptFirst+probeInterval, db, n)
-		equal(t, n.probes, probesAtOnce)
+		equal(t, putsWithin(t, pollWaitForPreferred+probeInterval, db, n), "n33")
+		equal(t, n.kept, []string{"n33"})
 	})
 }
 
@@ -219,6 +220,7 @@ func TestProbesTakeEachAddressOnceAndEachThirdInTurn(t *testing.T) {
 
 func TestConcurrentRequestsShareOneSearchThatKeepsOneConnection(t *testing.T) {
 	onNetwork(t, 15, func(t *testing.T, db *Client, n *network) {
+		learnCluster(db, n)
 		n.set(nodeSilent, n.addresses[:5]...)
 		var requests sync.WaitGroup
 		for range 50 {
@@ -234,6 +236,7 @@ func TestConcurrentRequestsShareOneSearchThatKeepsOneConnection(t *testing.T) {
 func TestOnlySilenceStartsASearch(t *testing.T) {
 	for _, kind := range []nodeKind{nodeReady, nodeStopped, nodeCutOff, nodeTimingOut} {
 		onNetwork(t, 15, func(t *testing.T, db *Client, n *network) {
+			learnCluster(db, n)
 			n.set(kind, "n0", "n1")
 			must(db.Put(t.Context(), "k", nil))
 			equal(t, n.probes, 0)
@@ -243,17 +246,14 @@ func TestOnlySilenceStartsASearch(t *testing.T) {
 
 func TestSearchPrefersAReadyNodeOfItsCluster(t *testing.T) {
 	for _, kind := range []nodeKind{nodeSilent, nodeStopped, nodeCutOff, nodeOfOtherCluster} {
-		for _, isNew := range []bool{false, true} {
-			onNetwork(t, 15, func(t *testing.T, db *Client, n *network) {
-				n.set(kind, n.addresses...)
-				n.set(nodeReady, "n9")
-				if n.set(nodeSilent, "n0"); !isNew {
-					learnCluster(db, n)
-				}
-				equal(t, putsWithin(t, attemptFirst+5*probeInterval, db, n), "n9")
-				equal(t, n.kept, []string{"n9"})
-			})
-		}
+		onNetwork(t, 15, func(t *testing.T, db *Client, n *network) {
+			n.set(kind, n.addresses...)
+			n.set(nodeReady, "n9")
+			n.set(nodeSilent, "n0")
+			learnCluster(db, n)
+			equal(t, putsWithin(t, attemptFirst+5*probeInterval, db, n), "n9")
+			equal(t, n.kept, []string{"n9"})
+		})
 	}
 }
 
@@ -281,6 +281,7 @@ func TestErrorNamesWhatTheProbesHaveSeen(t *testing.T) {
 
 func TestSearchDoesNotWaitForASilentNodeWhileAnotherOneRestarts(t *testing.T) {
 	onNetwork(t, 2, func(t *testing.T, db *Client, n *network) {
+		learnCluster(db, n)
 		n.set(nodeSilent, "n0")
 		n.set(nodeStopped, "n1")
 		time.AfterFunc(3*time.Second, func() { n.set(nodeReady, "n1") })
@@ -311,6 +312,7 @@ func TestLockOutlastsASilentZoneAtAnyMoment(t *testing.T) {
 
 func TestSecondSilentNodeGetsNoMoreTimeThanTheFirst(t *testing.T) {
 	onNetwork(t, 3, func(t *testing.T, db *Client, n *network) {
+		learnCluster(db, n)
 		n.set(nodeSilent, "n0", "n2")
 		// Between its probe and its attempt.
 		time.AfterFunc(attemptFirst+15*time.Millisecond, func() {
@@ -323,6 +325,7 @@ func TestSecondSilentNodeGetsNoMoreTimeThanTheFirst(t *testing.T) {
 
 func TestLargeWriteLeavesASilentNodeBeforeItsAttemptEnds(t *testing.T) {
 	onNetwork(t, 15, func(t *testing.T, db *Client, n *network) {
+		learnCluster(db, n)
 		n.set(nodeSilent, n.addresses[:5]...)
 		value := make([]byte, valueBytesMax)
 		is(t, errorOf(db.Write(t.Context(), []Op{OpPut("a", value), OpPut("b", value), OpPut("c", value)})), nil)
@@ -344,6 +347,7 @@ func TestWriteBehindSlowOnesLeavesASilentNodeAsSoonAsOthers(t *testing.T) {
 
 func TestRequestsWithShortDeadlinesFindANodeToo(t *testing.T) {
 	onNetwork(t, 100, func(t *testing.T, db *Client, n *network) {
+		learnCluster(db, n)
 		n.set(nodeSilent, n.addresses[:33]...)
 		for range 6 {
 			ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)

@@ -57,6 +57,7 @@ type sender struct {
 	timeout   time.Duration
 	log       *slog.Logger
 	clock     clusterClock
+	chooser   *chooser
 	searcher  *searcher
 	outageLog outageLog
 	lines     *lines
@@ -75,6 +76,7 @@ func newSender(t transport, r *routes, timeout time.Duration, log *slog.Logger) 
 	s.large.capacity = largeCostMax
 	s.watches.capacity = watchOpeningsMax
 	s.life, s.stop = context.WithCancel(context.Background())
+	s.chooser = &chooser{transport: t, routes: r, life: s.life}
 	s.searcher = newSearcher(s.life, t, r)
 	s.tasks.Go(s.maintainRoutes)
 	return s
@@ -83,6 +85,7 @@ func newSender(t transport, r *routes, timeout time.Duration, log *slog.Logger) 
 func (s *sender) close() {
 	s.stop()
 	s.transport.close()
+	s.chooser.close()
 	s.searcher.close()
 	s.direct.close()
 	s.tasks.Wait()
@@ -97,6 +100,8 @@ type request struct {
 	pin    *clusterPin   // nil unless the request is one of several pages
 	target target        // zero unless the first attempt may go to the leader
 	link   *link         // nil except in that attempt
+
+	isFollowerRead bool
 }
 
 // send returns the messages of the response, at least one. One that is not complete counts as a lost answer.
@@ -128,7 +133,7 @@ func send[R any](ctx context.Context, s *sender, r request, isComplete func(*R) 
 		}
 	}
 	began := time.Now()
-	f := s.repeat(ctx, permit, limit, try, func(least time.Duration) (bool, *failure) {
+	f := s.repeat(ctx, permit, limit, !r.isFollowerRead, try, func(least time.Duration) (bool, *failure) {
 		return s.tryLeader(ctx, &r, max(attemptFirst, least), try)
 	})
 	if f == nil && permit != nil && len(r.body) <= smallBytesMax {
@@ -248,8 +253,10 @@ func (r *retries) quietMax() time.Duration {
 }
 
 // repeat makes attempts until one succeeds, and otherwise returns the failure to report. The context has a
-// deadline, and limit is the time of the first attempt. tryFirst may be nil.
-func (s *sender) repeat(ctx context.Context, permit *permit, limit time.Duration, try attempt, tryFirst shortcut) *failure {
+// deadline, and limit is the time of the first attempt. A standby answers it unless it needsSource. tryFirst may be nil.
+func (s *sender) repeat(
+	ctx context.Context, permit *permit, limit time.Duration, needsSource bool, try attempt, tryFirst shortcut,
+) *failure {
 	var reported *failure
 	r := retries{limit: limit}
 	total := timeLeft(ctx)
@@ -257,6 +264,18 @@ func (s *sender) repeat(ctx context.Context, permit *permit, limit time.Duration
 		r.overloadedMin = min(attemptMinOverloaded, total/2)
 	}
 	for attempts := 1; ctx.Err() == nil && s.life.Err() == nil; attempts++ {
+		if f := s.chooser.maybeChoose(ctx, needsSource, total/2); f != nil {
+			if !f.canRetry {
+				return f
+			}
+			// An earlier poll says more than the end of the time.
+			if reported == nil || ctx.Err() == nil {
+				reported = moreUseful(reported, f)
+			}
+			s.pause(ctx, &r, f, attempts)
+			continue
+		}
+
 		if !s.acquire(ctx, permit) {
 			reported = cmp.Or(reported, failureNoPermit)
 			s.waitForEnd(ctx)
@@ -281,6 +300,7 @@ func (s *sender) repeat(ctx context.Context, permit *permit, limit time.Duration
 		address, f := s.tryNext(ctx, &r, try)
 		permit.release()
 		if f == nil {
+			s.routes.noteSuccess()
 			return nil
 		}
 
@@ -462,6 +482,7 @@ func (s *sender) maintainRoutes() {
 	for round := 0; s.sleep(s.life, routeCheckInterval); round++ {
 		if s.routes.isOutdated() {
 			s.learnMembers()
+			s.chooser.maybeLookForSource()
 			s.lookForSuccessor(lessons)
 			lessons++
 		}

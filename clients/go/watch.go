@@ -177,7 +177,7 @@ func (w *Watch) connect() *failure {
 	ctx, cancel := context.WithTimeout(w.ctx, s.timeout)
 	defer cancel()
 
-	return s.repeat(ctx, s.watches.newPermit(1), attemptFirst, func(attempt context.Context, address string) *failure {
+	return s.repeat(ctx, s.watches.newPermit(1), attemptFirst, false, func(attempt context.Context, address string) *failure {
 		open := func(cluster []byte) *failure { return w.open(attempt, address, cluster) }
 		f := w.pin.try(attempt, s, address, open)
 		if f != nil && w.position.maybeStartOver(f) {

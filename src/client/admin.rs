@@ -25,6 +25,7 @@ use quorate_base::types::shard::{Replica, ShardDescriptor};
 use quorate_base::types::timeline::{MARK_CALL, Timeline};
 use quorate_base::types::{GroupId, Key, NodeId, ReplicaId, ShardId, Timestamp};
 
+use crate::choice::two_clusters;
 use crate::sender::Sender;
 use crate::shards::Shards;
 
@@ -482,10 +483,7 @@ fn check_one_cluster(answers: &[(String, Result<NodeStatus>)]) -> Result<()> {
         answers.iter().filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?.cluster)));
     let Some((first, cluster)) = clusters.next() else { return Ok(()) };
     let Some((second, other)) = clusters.find(|(_, other)| *other != cluster) else { return Ok(()) };
-    let reason = format!(
-        "{first} belongs to cluster {cluster}, but {second} belongs to cluster {other}; give only nodes of one cluster, or select one with the option --cluster"
-    );
-    Err(Error::invalid("endpoints", reason))
+    Err(two_clusters([(first.as_str(), cluster), (second.as_str(), other)]))
 }
 
 fn missing_members(cluster: &ClusterStatus) -> Vec<Member> {

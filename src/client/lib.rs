@@ -48,6 +48,7 @@ mod permits;
 mod probes;
 mod search;
 mod succession;
+mod choice;
 pub mod shards;
 pub mod routes;
 pub mod batch_read;

@@ -20,6 +20,14 @@ const AVOID_MS_MAX: u64 = 60_000;
 /// How often a client that has left its first address checks the given ones. They may be much nearer than the other nodes.
 const RETURN_CHECK_MS: u64 = 5_000;
 
+/// How far a client has chosen its cluster, see `choice.rs`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Certainty {
+    Open,
+    Provisional,
+    Final,
+}
+
 /// The routes of a client.
 #[derive(Debug, Clone)]
 pub struct Routes {
@@ -31,6 +39,7 @@ pub struct Routes {
     current: usize,
     /// When the given addresses are checked next; `None` while the first one is the entry node.
     return_check_ms: Option<u64>,
+    certainty: Certainty,
     /// The cluster to which the following fields belong.
     own: Option<KnownCluster>,
     learned: BTreeMap<NodeId, String>,
@@ -58,7 +67,9 @@ impl Routes {
     pub fn new(endpoints: Vec<String>, first: usize) -> Routes {
         assert!(!endpoints.is_empty(), "a client needs at least one address");
         let current = first % endpoints.len();
+        let has_choice = endpoints.iter().any(|endpoint| *endpoint != endpoints[0]);
         Routes {
+            certainty: if has_choice { Certainty::Open } else { Certainty::Final },
             endpoints,
             first: current,
             current,
@@ -130,6 +141,40 @@ impl Routes {
         self.learned.clone_from(&other.learned);
         if self.endpoints == other.endpoints {
             self.current = other.current;
+            self.certainty = other.certainty;
+        }
+    }
+
+    pub(super) fn certainty(&self) -> Certainty {
+        self.certainty
+    }
+
+    /// Begins in a cluster, at the most preferred endpoint that `is_entry`. Changes nothing after a final choice.
+    ///
+    /// It learns no leaders: a client with one request should need no address but those that it was given.
+    pub(super) fn choose(
+        &mut self,
+        cluster: KnownCluster,
+        certainty: Certainty,
+        is_entry: impl Fn(&str) -> bool,
+    ) {
+        if self.certainty == Certainty::Final {
+            return;
+        }
+        if self.cluster() != Some(cluster.id) {
+            *self = Routes::new(self.endpoints.clone(), self.first);
+        }
+
+        self.own = Some(cluster);
+        self.certainty = certainty;
+        let mut indexes = (self.first..self.endpoints.len()).chain(0..self.first);
+        self.current = indexes.find(|index| is_entry(&self.endpoints[*index])).unwrap_or(self.current);
+    }
+
+    /// Ends the choice of a client whose request was answered although no endpoint reports its status.
+    pub(super) fn end_open_choice(&mut self) {
+        if self.certainty == Certainty::Open {
+            self.certainty = Certainty::Final;
         }
     }
 
@@ -155,6 +200,7 @@ impl Routes {
         }
 
         *self = Routes {
+            certainty: self.certainty,
             own: Some(KnownCluster::with_id(to)),
             ..Routes::new(self.endpoints.clone(), self.first)
         };
@@ -247,6 +293,7 @@ impl Routes {
         // A node that has just started does not know the source yet.
         own.lineage.source = status.lineage.source.or(own.lineage.source);
         own.lineage.is_standby = status.lineage.is_standby;
+        own.lineage.is_drill |= status.lineage.is_drill;
 
         // Ids rise, so a member with a higher one may only be unknown to this node. Others have been removed.
         let highest = status.members.iter().map(|member| member.id).max();

@@ -10,18 +10,14 @@ use std::time::Duration;
 /// So many addresses are asked at first, and as many more after each [`WAVE_INTERVAL`].
 pub(super) const WAVE: usize = 3;
 pub(super) const WAVE_INTERVAL: Duration = Duration::from_millis(250);
-/// Until then, a [`Rank::Ready`] node waits for a member, or for one that is listed before it. It may be a standby.
-const READY_TAKEN_AFTER: Duration = Duration::from_millis(500);
 /// Until then, a node of a lower rank waits for a better one.
 const ANY_TAKEN_AFTER: Duration = Duration::from_millis(1_500);
 
 /// How suitable a node is, the best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rank {
-    /// It is ready, and belongs to the cluster of the client or of the silent node.
+    /// It is ready, and does not belong to another cluster.
     Member,
-    /// It is ready, and the client knows no cluster.
-    Ready,
     /// It is not ready, or refuses the client.
     Answers,
     OtherCluster,
@@ -67,7 +63,6 @@ impl Search {
         let is_exhausted = self.unasked.is_empty() && self.in_flight.is_empty();
         match self.best {
             Some((Rank::Member, _)) => true,
-            Some((Rank::Ready, _)) => is_exhausted || now >= READY_TAKEN_AFTER,
             Some((Rank::Answers | Rank::OtherCluster, _)) => is_exhausted || now >= ANY_TAKEN_AFTER,
             None => is_exhausted,
         }
@@ -98,12 +93,12 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_may_be_a_standby_waits_for_a_member() {
+    fn a_node_that_is_not_ready_waits_for_one_that_is() {
         let mut search = Search::new(3, 0.0);
         while search.take_next().is_some() {}
 
-        search.record(0, Some(Rank::Ready));
-        assert!(!search.has_ended(Duration::ZERO) && search.has_ended(READY_TAKEN_AFTER));
+        search.record(0, Some(Rank::Answers));
+        assert!(!search.has_ended(Duration::ZERO) && search.has_ended(ANY_TAKEN_AFTER));
         search.record(2, Some(Rank::Member));
         assert!(search.has_ended(Duration::ZERO));
         assert_eq!(search.best(), Some((Rank::Member, 2)));

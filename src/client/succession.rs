@@ -22,6 +22,11 @@ impl KnownCluster {
         KnownCluster { id, lineage: Lineage::default() }
     }
 
+    /// Whether this is a standby that has taken over from its source.
+    pub(crate) fn is_promoted(&self) -> bool {
+        self.lineage.source.is_some() && !self.lineage.is_standby
+    }
+
     /// Whether this is the promoted standby of the other cluster.
     pub(crate) fn succeeds(&self, other: ClusterId) -> bool {
         self.lineage.source == Some(other) && !self.lineage.is_standby
@@ -41,6 +46,8 @@ pub(crate) fn votes_needed(
     } else if is_own_required {
         // The client does not go there. It only stops waiting for its own cluster.
         Some(majority)
+    } else if other.lineage.is_drill {
+        Some(endpoints)
     } else if own.lineage.source == Some(other.id) {
         // A former source may return, and have most of the endpoints.
         Some(if own.lineage.is_standby { 1 } else { endpoints })

@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test ends at the first surprise")]
 
+mod choices;
 mod lines;
 mod outcomes;
 mod other_cluster;
@@ -48,6 +49,9 @@ fn ids(wall_ms: u64) -> Arc<RequestIds> {
 }
 
 fn sender(cluster: &Cluster, endpoints: &str) -> Arc<Sender> {
+    if endpoints.contains(',') {
+        cluster.expect_new_client();
+    }
     let endpoints = endpoints.split(',').map(String::from).collect();
     let channel = Arc::new(cluster.clone());
     let sender = Sender::new(channel, endpoints, ids(START_MS), Options::default());
@@ -106,7 +110,7 @@ async fn a_dead_node_is_skipped_without_delay_and_not_tried_again() {
     put(&kv, "a").await.unwrap();
     assert!(started.elapsed() < Duration::from_millis(5));
     put(&kv, "b").await.unwrap();
-    assert_eq!(cluster.take_calls(), "n1 write n2 write n2 status n2 write");
+    assert_eq!(cluster.take_calls(), "n2 write n2 status n2 write");
 }
 
 #[tokio::test(start_paused = true)]

@@ -188,6 +188,7 @@ async fn each_kind_of_error_has_its_exit_code() {
     assert_eq!(refused.code, 3);
     assert_eq!(refused.err, "error: key: is empty; nothing was changed\n");
 
+    cluster.expect_new_client();
     cluster.fault(1, Fault::Refuse(Error::NoSpace { free_bytes: 5 }));
     assert_eq!(run_command(&cluster, &["put", "a", "b"]).await.code, 1);
 
@@ -1162,7 +1163,8 @@ async fn shard_split_divides_a_prefix_evenly() {
 #[tokio::test(start_paused = true)]
 async fn a_split_whose_answer_is_lost_is_reported_as_done() {
     let cluster = Cluster::new();
-    // The first requests to node 1 read the state of the cluster, and check the endpoints.
+    // The first requests to node 1 read the state of the cluster, check the endpoints, and choose the cluster.
+    cluster.fault(1, Fault::Pass);
     cluster.fault(1, Fault::Pass);
     cluster.fault(1, Fault::Pass);
     cluster.fault(1, Fault::LoseAnswer);

@@ -55,6 +55,7 @@ impl Sender {
             join_all(preferred.into_iter().map(|endpoint| self.clone().return_if_ready(endpoint))).await;
 
             let replicas = self.learn_members().await.map_or(0, |status| status.groups.len());
+            self.maybe_look_for_source().await;
             self.look_for_promoted_standby(turn).await;
             turn += 1;
             interval = (INTERVAL_PER_REPLICA * replicas as u32).clamp(INTERVAL_MIN, INTERVAL_MAX);

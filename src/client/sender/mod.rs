@@ -1,9 +1,10 @@
 //! Sends a request to one node after another, with the same id, until there is a final result or the deadline
 //! has passed. This file has the loop. `retries.rs` keeps its state, and [`retry`] decides whether and when it continues.
-//! `routing.rs` selects the node, and `attempt.rs` calls it. `search_driver.rs` replaces a silent node. `members.rs`,
-//! `following.rs` and `one_cluster.rs` handle a cluster that changes or is replaced.
+//! `routing.rs` selects the node, and `attempt.rs` calls it. `choice_driver.rs` chooses the cluster at first, and
+//! `search_driver.rs` replaces a silent node. `members.rs`, `following.rs` and `one_cluster.rs` handle a cluster that changes or is replaced.
 
 mod attempt;
+mod choice_driver;
 mod following;
 mod members;
 mod one_cluster;
@@ -29,6 +30,7 @@ use crate::retry;
 use crate::retry::{AttemptState, Next};
 use crate::routes::Routes;
 use attempt::AttemptOutcome;
+pub use choice_driver::Polls;
 use members::MemberFollower;
 use retries::{FailedAttempt, Retries};
 use routing::{Lookups, RouteSource, is_about_placement};
@@ -71,6 +73,7 @@ pub struct Sender {
     /// a client with a single request never asks.
     route_source: Arc<Mutex<Option<RouteSource>>>,
     lookups: Arc<Lookups>,
+    polls: Arc<Polls>,
     last_search: Arc<LastSearch>,
     probes: Arc<Probes>,
     permits: Arc<Permits>,
@@ -104,6 +107,7 @@ impl Sender {
             routes: Arc::new(Mutex::new(routes)),
             route_source: Arc::default(),
             lookups: Arc::default(),
+            polls: Arc::default(),
             last_search: Arc::default(),
             probes: Arc::default(),
             permits: Arc::default(),
@@ -260,17 +264,29 @@ impl Sender {
     /// Makes an attempt, and updates the routes from its answer. The outer error ends the request.
     async fn attempt_next(
         &self,
-        address: String,
+        mut address: String,
         request: &Request,
         retries: &mut Retries,
         began: Instant,
     ) -> Result<Result<Response, FailedAttempt>> {
+        if self.must_choose(request) {
+            address =
+                match Box::pin(self.choose(&address, request, retries.end(), began + retries.end())).await {
+                    Ok(chosen) => chosen,
+                    Err(error @ Error::Invalid { .. }) => {
+                        return Err(retries.error_before_attempt(error, request.write_id()));
+                    }
+                    Err(error) => return Ok(Err(FailedAttempt { address, error, took: Duration::ZERO })),
+                };
+        }
+
         let outcome = self.attempt_in_cluster(address, request, retries, began).await;
         let AttemptOutcome { address, cluster, answer, took } =
             outcome.map_err(|error| retries.error_before_attempt(error, request.write_id()))?;
 
         let error = match answer {
             Ok(response) => {
+                self.with_routes(Routes::end_open_choice);
                 self.record_response(&address, request, &response);
                 return Ok(Ok(response));
             }

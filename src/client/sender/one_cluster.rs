@@ -11,6 +11,7 @@ use quorate_api::wire::request::{AdminRequest, Request, Response, StatusQuery};
 use quorate_base::types::ClusterId;
 
 use super::Sender;
+use crate::routes::Certainty;
 
 impl Sender {
     /// A clone whose reads fail as after a loss of history if another cluster takes over. If it knows no cluster yet, it
@@ -28,7 +29,8 @@ impl Sender {
 
     /// Asks for the id of the cluster, unless it is known. Cancel-safe.
     pub(crate) async fn learn_cluster(&self, deadline: Option<Duration>) -> Result<ClusterId> {
-        if let Some(cluster) = self.known_cluster() {
+        let is_chosen = self.with_routes(|routes| routes.certainty()) != Certainty::Open;
+        if let Some(cluster) = self.options.cluster.or(self.known_cluster().filter(|_| is_chosen)) {
             return Ok(cluster);
         }
 

@@ -157,10 +157,10 @@ impl Sender {
         }
     }
 
-    /// Learns the cluster before another one can get this address.
+    /// Learns the cluster and its members before another one can get this address.
     async fn learn_first_cluster(self, address: String) {
         sleep(FIRST_LEARN_DELAY).await;
-        if self.known_cluster().is_none() {
+        if self.options.cluster.is_none() && !self.with_routes(|routes| routes.knows_members()) {
             self.learn(&address).await;
         }
     }

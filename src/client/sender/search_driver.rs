@@ -2,7 +2,8 @@
 //! share. The search only asks for the status of nodes: a request still goes to one node at a time.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use futures::future::{BoxFuture, Shared};
 use futures::stream::FuturesUnordered;
@@ -10,7 +11,7 @@ use futures::{FutureExt, StreamExt};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
 
 use quorate_api::error::{Advice, Error, Result};
-use quorate_api::wire::request::{AdminRequest, Call, NodeStatus, StatusQuery};
+use quorate_api::wire::request::{AdminRequest, Call, NodeStatus, Service, StatusQuery};
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::spawn;
 use quorate_base::injected::is_injected;
@@ -109,8 +110,8 @@ impl Sender {
             further_calls = tokio::select! {
                 biased;
                 Some((index, answer)) = calls.next() => {
-                    let rank = self.rank(&addresses[index], &answer, failed);
-                    let is_ready = matches!(rank, Some(Rank::Member | Rank::Ready));
+                    let rank = self.rank(&addresses[index], &answer);
+                    let is_ready = rank == Some(Rank::Member);
                     search.record(index, rank);
                     statuses.extend(Result::ok(answer).filter(|_| is_ready).map(|status| (index, status)));
                     usize::from(!is_ready)
@@ -129,17 +130,11 @@ impl Sender {
 
     /// Asks on a connection that is closed afterwards.
     pub(super) async fn status_once(&self, address: &str) -> Result<NodeStatus> {
-        let deadline = self.options.attempt;
-        let request = AdminRequest::status(StatusQuery::default());
-        let call = Call { request, deadline, forwarded: false, cluster: None };
-
-        let answer = timeout(deadline, self.channel.address_once(address).ask(call)).await;
-        Ok(*answer
-            .map_err(|_| Error::Timeout { what: format!("the request to {address}"), after: deadline })??)
+        status_from(self.channel.address_once(address), address, self.options.attempt).await
     }
 
     /// `None` if requests should not go to this address.
-    fn rank(&self, address: &str, answer: &Result<NodeStatus>, failed: &str) -> Option<Rank> {
+    fn rank(&self, address: &str, answer: &Result<NodeStatus>) -> Option<Rank> {
         // Another program or cluster may answer at an address that a node has reported.
         let is_given = self.with_routes(|routes| routes.is_given(address));
         let status = match answer {
@@ -155,9 +150,21 @@ impl Sender {
         match self.known_cluster() {
             Some(known) if known != status.cluster => is_given.then_some(Rank::OtherCluster),
             _ if !status.ready => Some(Rank::Answers),
-            Some(_) => Some(Rank::Member),
-            None if status.members.iter().any(|member| member.client_address == failed) => Some(Rank::Member),
-            None => Some(Rank::Ready),
+            Some(_) | None => Some(Rank::Member),
         }
     }
+}
+
+/// Asks the node at an address once, whatever its cluster is.
+pub(super) async fn status_from(
+    node: Arc<dyn Service>,
+    address: &str,
+    deadline: Duration,
+) -> Result<NodeStatus> {
+    let request = AdminRequest::status(StatusQuery::default());
+    let call = Call { request, deadline, forwarded: false, cluster: None };
+
+    let answer = timeout(deadline, node.ask(call)).await;
+    Ok(*answer
+        .map_err(|_| Error::Timeout { what: format!("the request to {address}"), after: deadline })??)
 }

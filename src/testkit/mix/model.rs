@@ -101,7 +101,9 @@ impl Model {
                 Ok(Response::Keys(KeyResponse::BatchGet(found.collect(), vec![ANSWERED])))
             }
             Request::Keys(KeyRequest::Scan(scan)) => Ok(Response::Keys(KeyResponse::Scan(state.page(&scan)))),
-            Request::Admin(AdminRequest::Status(_)) | Request::Routing(RoutingRequest::Locate(_)) => {
+            // A new client would wait for an unavailable status.
+            Request::Admin(AdminRequest::Status(_)) => Err(Error::invalid("status", "the model has none")),
+            Request::Routing(RoutingRequest::Locate(_)) => {
                 Err(Error::unavailable("model", "does not support this request"))
             }
             other => panic!("unexpected request {other:?}"),

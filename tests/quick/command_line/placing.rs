@@ -168,6 +168,7 @@ async fn a_blocked_change_is_explained_while_waiting() {
 async fn an_unknown_node_is_rejected_at_once() {
     let cluster = Cluster::new();
     for verb in ["drain", "decommission", "recommission", "remove"] {
+        cluster.expect_new_client();
         let result = run_command(&cluster, &["node", verb, "n9"]).await;
         let err = "error: node n9 does not exist; nothing was changed; existing nodes: n1, n2, n3\n";
         check(&result, 4, "", &[err]);
@@ -598,6 +599,7 @@ async fn rules_are_set_listed_and_deleted() {
     let result = run_command(&cluster, &["rule", "delete", "user/"]).await;
     check(&result, 0, "deleted the rule for user/\n", &[]);
     cluster.take_calls();
+    cluster.expect_new_client();
     let result = run_command(&cluster, &["rule", "delete", "user/"]).await;
     check(&result, 4, "", &["error: there is no rule for user/; nothing was changed\n"]);
     assert_eq!(cluster.take_calls(), "n1 overview");

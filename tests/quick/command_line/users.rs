@@ -128,6 +128,7 @@ async fn a_command_asks_for_the_level_of_its_last_request() {
     let cluster = Cluster::new();
     for command in [["node", "drain", "n1"], ["operator", "cancel", "s1"]] {
         let reason = "it needs a role with the level view".to_owned();
+        cluster.expect_new_client();
         cluster.fault(1, Fault::Refuse(Error::PermissionDenied { user: "ann".to_owned(), reason }));
         let result = run_command(&cluster, &command).await;
         assert!(result.err.contains("the level operate"), "{command:?}: {}", result.err);

@@ -124,6 +124,8 @@ pub(crate) struct State {
     pub(crate) addresses: Vec<String>,
     /// Node and kind of each request received.
     pub(crate) calls: Vec<String>,
+    /// The nodes whose next request is that of a new client for their status. See [`Cluster::expect_new_client`].
+    polled: HashSet<u64>,
     /// The id of each attempt of a write.
     pub(crate) write_ids: Vec<RequestId>,
     /// The highest number of requests handled at the same time.
@@ -169,6 +171,7 @@ impl Cluster {
             lacks_range_checks: false,
             refuses_delays: false,
             calls: Vec::new(),
+            polled: HashSet::new(),
             write_ids: Vec::new(),
             busiest: 0,
             under_way: 0,
@@ -182,6 +185,11 @@ impl Cluster {
 
     pub(crate) fn fault(&self, node: u64, fault: Fault) {
         self.state().faults.entry(node).or_default().push_back(fault);
+    }
+
+    /// A client that lists three nodes first asks them for their status. These requests get no fault, and are not recorded.
+    pub(crate) fn expect_new_client(&self) {
+        self.state().polled = HashSet::from([1, 2, 3]);
     }
 
     pub(crate) fn store(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
@@ -319,12 +327,15 @@ impl State {
             Request::Routing(RoutingRequest::Locate(_)) => "locate",
             _ => "other",
         };
-        self.calls.push(format!("n{node} {kind}"));
+        let is_poll = self.polled.remove(&node) && kind == "status";
+        if !is_poll {
+            self.calls.push(format!("n{node} {kind}"));
+        }
         self.write_ids.extend(call.request.write_id());
         if !self.nodes().contains(&node) || self.down.contains(&node) {
             return Some(Err(Error::unavailable(format!("n{node}:7400"), "connection refused")));
         }
-        let mut fault = self.faults.get_mut(&node).and_then(VecDeque::pop_front);
+        let mut fault = self.faults.get_mut(&node).filter(|_| !is_poll).and_then(VecDeque::pop_front);
         let mut puts = 0;
         if let Request::Keys(KeyRequest::Write(write)) = &call.request {
             fault = fault.or(self.every_write.clone());

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate::client::Kv;
 use quorate::client::kv::WriteOptions;
+use quorate::client::{Admin, Kv};
 use quorate::types::{NodeId, Ttl};
 use tokio::time::{Instant, sleep};
 
@@ -26,7 +26,13 @@ fn a_silent_third_of_the_addresses_costs_one_attempt_and_no_lock() {
             let holder = Kv::new(client(&addresses, cluster, &clock));
             let lock =
                 holder.lock("lock".into(), Ttl::from_seconds(10).unwrap(), None).await.unwrap().unwrap();
+            let running = Admin::new(client(&addresses, cluster, &clock));
+            running.status(None).await.unwrap();
             zone.iter().for_each(|node| cluster.pause(*node, true));
+
+            let began = Instant::now();
+            let status = running.status(None).await.map(drop);
+            assert!(began.elapsed() < Duration::from_secs(3), "a running client is late: {status:?}");
 
             for _ in 0..10 {
                 let began = Instant::now();

@@ -25,7 +25,7 @@ from quorate._rules.effects import (
     Wait,
 )
 from quorate._rules.keys import Keys
-from quorate._rules.routes import Routes
+from quorate._rules.routes import Certainty, Routes
 from quorate._rules.sender import Sender
 from quorate.v1 import kv_pb2
 from quorate.v1.cluster_pb2 import Member, StatusResponse
@@ -134,6 +134,8 @@ class Script:
     """Gives `answers` in their order to calls and streams, then `otherwise`. Raises exceptions among them."""
 
     direct = "auto"
+    is_new = False
+    """Whether the client has yet to choose its cluster."""
 
     def __init__(self, *answers, otherwise=None, nodes="abc", members=None, down="", cluster=b""):
         self.answers, self.otherwise = deque(answers), otherwise
@@ -156,6 +158,8 @@ class Script:
             lambda: self.time, self.wall_ms, self.random.randbytes, lambda: 1, self.warnings.append
         )
         sender = Sender(Routes(list(nodes), cluster), environment, lambda: self.has_token_file, self.direct)
+        if not self.is_new:
+            sender.routes.conclude(Certainty.FINAL)
         self.keys = Keys(sender, self.run, timeout=10)
 
     def wall_ms(self):
@@ -264,3 +268,7 @@ class Script:
         if isinstance(answer, BaseException):
             raise answer
         return answer
+
+
+class NewClient(Script):
+    is_new = True

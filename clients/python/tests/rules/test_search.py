@@ -9,7 +9,7 @@ from quorate._rules.effects import Connect, Sleep
 from quorate._rules.watches import Position, Watcher
 from quorate.v1.kv_pb2 import KeyRange
 
-from .script import BROKEN, NO_LEADER, OTHER_CLUSTER, After, Script, changes, done, found, refusal
+from .script import BROKEN, NO_LEADER, OTHER_CLUSTER, After, NewClient, Script, changes, done, found, refusal
 
 FIFTEEN = "abcdefghijklmno"
 HUNDRED = [f"n{number}" for number in range(100)]
@@ -32,7 +32,7 @@ def connected(*answers, **options):
 @pytest.mark.parametrize(
     "silent", [HUNDRED[:33], HUNDRED[::3], HUNDRED[:11] + HUNDRED[34:45] + HUNDRED[68:79]]
 )
-def test_new_client_passes_a_third_of_silent_endpoints_within_three_seconds(silent):
+def test_client_passes_a_third_of_silent_endpoints_within_three_seconds(silent):
     for seed in range(20):
         script = Script(done(), nodes=HUNDRED)
         script.paused = silent
@@ -95,19 +95,13 @@ def test_client_does_not_return_to_a_standby_that_its_search_has_passed_over():
     assert set(script.addresses) == {"b"}
 
 
-def test_error_names_what_the_probes_have_seen():
-    script = Script(nodes=FIFTEEN)
+@pytest.mark.parametrize("client", [Script, NewClient])
+def test_error_names_what_the_probes_have_seen(client):
+    script = client(nodes=FIFTEEN)
     script.paused, script.down = FIFTEEN[:9], FIFTEEN[10:]
     script.describe = lambda call: failures.no_answer(call.address, "CERTIFICATE_VERIFY_FAILED")
     with pytest.raises(quorate.Unavailable, match="j: CERTIFICATE_VERIFY_FAILED"):
         get(script)
-
-
-def test_new_client_prefers_the_source_to_its_standby():
-    script = Script(found(), nodes="abcdefgh", members="ab")
-    script.paused, script.standbys = "a", "cdefgh"
-    get(script)
-    assert script.addresses == "b"
 
 
 def test_slow_node_is_found_again_soon_if_all_learned_addresses_drop_packets():
@@ -117,8 +111,9 @@ def test_slow_node_is_found_again_soon_if_all_learned_addresses_drop_packets():
     assert (script.time, script.addresses) == (3.25, "aa")
 
 
-def test_probes_get_more_time_on_a_slow_link():
-    script = Script(found(), nodes="ab")
+@pytest.mark.parametrize("client", [Script, NewClient])
+def test_probes_get_more_time_on_a_slow_link(client):
+    script = client(found(), nodes="ab")
     script.latency = 3
     assert script.run(script.keys.with_timeout(30).get("k")).value == b"v"
 

@@ -9,7 +9,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use quorate_api::error::Error;
 use quorate_base::types::ClusterId;
 use quorate_base::types::command::command_with;
-use quorate_client::sender::Options;
+use quorate_client::sender::{Options, Polls};
 use quorate_client::{Admin, Kv, Sender, Snapshots};
 
 use crate::commands::common::environment::Environment;
@@ -55,6 +55,8 @@ pub struct Context {
     pub global: Global,
     /// Input, output and network.
     pub environment: Environment,
+    /// All clients of the command's endpoints choose their cluster from the same answers.
+    polls: Arc<Polls>,
     /// See [`Context::lasting_admin`].
     lasting_sender: OnceLock<Arc<Sender>>,
     /// See [`Context::pin_cluster`].
@@ -63,7 +65,13 @@ pub struct Context {
 
 impl Context {
     pub fn new(global: Global, environment: Environment) -> Context {
-        Context { global, environment, lasting_sender: OnceLock::new(), pinned_cluster: OnceLock::new() }
+        Context {
+            global,
+            environment,
+            polls: Arc::default(),
+            lasting_sender: OnceLock::new(),
+            pinned_cluster: OnceLock::new(),
+        }
     }
 
     /// Asks for the id of the cluster. Later clients accept only that cluster, and suggested commands name it.
@@ -223,7 +231,8 @@ impl Context {
 
     fn new_sender(&self, endpoints: Vec<String>, options: Options) -> Result<Arc<Sender>, Failure> {
         let ids = Arc::new(self.environment.ids());
-        let sender = Sender::new(self.environment.channel(), endpoints, ids, options)?;
+        let polls = if endpoints == self.endpoints() { Arc::clone(&self.polls) } else { Arc::default() };
+        let sender = Sender::new(self.environment.channel(), endpoints, ids, options)?.with_polls(polls);
         if let Some(lasting) = self.lasting_sender.get() {
             sender.adopt_members(lasting);
         }

@@ -27,6 +27,8 @@ def votes_needed(own: Identity, other: Identity, endpoints: int, is_own_required
     if is_own_required:
         # The client does not go there. It only stops waiting for its own cluster.
         return majority
+    if other.is_drill:
+        return endpoints
     if own.source == other.id:
         # A former source may return, and have most of the endpoints.
         return 1 if own.is_standby else endpoints
@@ -94,13 +96,11 @@ class Follower:
         routes.follow(address, own.id, status, self._now())
         return True
 
-    def look_for_successor(self, deadline: float) -> Steps[None]:
-        """Asks an endpoint that may belong to a standby, if one is due.
+    def look_for_successor(self, address: str, deadline: float) -> Steps[None]:
+        """Asks an endpoint that may belong to a standby.
 
         After its promotion, the former source would keep watches open, without any changes.
         """
-        if (address := self._routes.take_turn_for_stranger(self._now())) is None:
-            return
         own = self._routes.own
         status = yield from self._status(address, deadline)
         if not isinstance(status, Failure) and Identity.of(status).succeeds(own):

@@ -7,7 +7,8 @@ An address that was silent gets no request until it has answered a probe or a ch
 import math
 import threading
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from enum import IntEnum, auto
 
 from quorate._rules.failures import SILENCE_MIN
 from quorate.v1.cluster_pb2 import StatusResponse
@@ -26,6 +27,18 @@ RETURN_PAUSE_RESET = 60.0
 SUSPICION = 10.0
 
 
+class Certainty(IntEnum):
+    """How far a client has chosen its cluster."""
+
+    OPEN = auto()
+    PROVISIONAL = auto()
+    """A standby whose source may be at an endpoint that has not answered.
+
+    It gets only follower reads and watches, since a drill would make it accept the other requests.
+    """
+    FINAL = auto()
+
+
 @dataclass(frozen=True)
 class Identity:
     """What a status says about its cluster."""
@@ -35,14 +48,19 @@ class Identity:
     """That of a standby, also after its promotion."""
     is_standby: bool = False
     """Until its promotion."""
+    is_drill: bool = False
 
     @staticmethod
     def of(status: StatusResponse) -> "Identity":
-        return Identity(status.cluster_id, status.source_cluster_id, status.is_standby)
+        return Identity(status.cluster_id, status.source_cluster_id, status.is_standby, status.is_drill)
+
+    @property
+    def is_promoted(self) -> bool:
+        return bool(self.source) and not self.is_standby
 
     def succeeds(self, other: "Identity") -> bool:
         """Whether this is the promoted standby of the other cluster."""
-        return bool(self.source) and self.source == other.id and not self.is_standby
+        return self.is_promoted and self.source == other.id
 
 
 class Routes:
@@ -53,6 +71,7 @@ class Routes:
         self.given = self.addresses = tuple(dict.fromkeys(given))
         self.current = self.given[0]
         self.required_cluster = cluster_id
+        self.certainty = Certainty.OPEN if len(self.given) > 1 else Certainty.FINAL
         self.own = Identity(cluster_id)
         """The id is empty until a node has answered."""
         self.members: dict[int, str] = {}
@@ -219,6 +238,26 @@ class Routes:
         with self._mutex:
             self._next_status_at[address] = max(self._next_status_at[address], until)
 
+    def serves(self, needs_source: bool) -> bool:
+        """Whether a cluster is chosen for a request. A standby refuses one that `needs_source`."""
+        return self.certainty is Certainty.FINAL or (
+            self.certainty is Certainty.PROVISIONAL and not needs_source
+        )
+
+    def enter(self, entry: str, witness: str, status: StatusResponse, now: float) -> None:
+        """Begins at an endpoint of the cluster that has answered at `witness`."""
+        with self._mutex:
+            if self.certainty is not Certainty.FINAL:
+                self.current = entry
+                self.silent.discard(entry)
+                self._returns_paused_until = now + RETURN_PAUSE_FIRST
+                self._adopt(witness, status, now)
+
+    def conclude(self, certainty: Certainty) -> None:
+        """A choice never becomes less certain."""
+        with self._mutex:
+            self.certainty = max(self.certainty, certainty)
+
     def learn(self, address: str, status: StatusResponse, now: float) -> None:
         """Ignores other clusters."""
         with self._mutex:
@@ -236,7 +275,7 @@ class Routes:
     def _adopt(self, address: str, status: StatusResponse, now: float) -> None:
         # A node that has just started does not know the source yet.
         known_source = self.own.source if self.own.id == status.cluster_id else b""
-        self.own = Identity(status.cluster_id, status.source_cluster_id or known_source, status.is_standby)
+        self.own = replace(Identity.of(status), source=status.source_cluster_id or known_source)
 
         reported = [member.client_address for member in status.members]
         self.members = {each.id: each.client_address for each in status.members if each.client_address}

@@ -53,7 +53,6 @@ class Rank(IntEnum):
     ANSWERS = auto()
     """The node is not ready, is full, or does not report its status."""
     OTHER_CLUSTER = auto()
-    """Also a standby, while no cluster is known."""
     UNUSABLE = auto()
 
 
@@ -240,8 +239,6 @@ class _Search:
             return Finding(address, rank, refusal=status.message if status.is_unimplemented else "")
         if self._routes.has_left(status.cluster_id):
             return Finding(address, Rank.OTHER_CLUSTER if self._routes.is_given(address) else Rank.UNUSABLE)
-        if status.is_standby and not self._routes.learned_cluster:
-            return Finding(address, Rank.OTHER_CLUSTER, status)
         if not status.ready:
             return Finding(address, Rank.ANSWERS)
 

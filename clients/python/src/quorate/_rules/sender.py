@@ -12,19 +12,32 @@ from typing import Any, TypeAlias, TypeVar
 from google.protobuf.empty_pb2 import Empty
 
 from quorate._rules import retries
+from quorate._rules.choice import Chooser
 from quorate._rules.conflict_lines import ConflictLines
-from quorate._rules.effects import HEALTH, SERVING, STATUS, Call, Environment, Method, Sleep, Steps, Wait
+from quorate._rules.effects import (
+    HEALTH,
+    KEY_HISTORY,
+    SERVING,
+    STATUS,
+    Call,
+    Environment,
+    Method,
+    Sleep,
+    Steps,
+    Wait,
+)
 from quorate._rules.failures import NO_TURN, Failure, other_cluster_at, unsupported
 from quorate._rules.following import Follower
 from quorate._rules.ids import PendingWrite, RequestIds
 from quorate._rules.leaders import Leaders, Shortcut
 from quorate._rules.pins import ClusterPin
 from quorate._rules.retries import ATTEMPT_FIRST, SMALL_BYTES_MAX
-from quorate._rules.routes import Routes
+from quorate._rules.routes import Certainty, Routes
 from quorate._rules.search import Searcher
 from quorate._rules.turns import KEY_COST, LARGE_COST, Turn, Turns
 from quorate.types import Direct
 from quorate.v1.cluster_pb2 import StatusRequest, StatusResponse
+from quorate.v1.kv_pb2 import READ_KIND_FOLLOWER
 
 T = TypeVar("T")
 
@@ -73,6 +86,8 @@ class _Progress:
     cost: int
     is_write: bool
     lane: Lane
+    needs_source: bool
+    """Whether a standby refuses the request."""
     attempts: int = 0
     timeouts: int = 0
     queued: float = 0
@@ -113,6 +128,7 @@ class Sender:
         self.leaders = Leaders(routes, environment.now, direct)
         self.follower = Follower(routes, environment)
         self._lines = retries.Lines()
+        self._chooser = Chooser(routes, environment)
         self._searcher = Searcher(routes, environment)
         self._next_idle_round_at = -math.inf
         self._maybe_reread_token = maybe_reread_token
@@ -122,6 +138,7 @@ class Sender:
         for turns in self.turns.values():
             turns.reset()
         self.conflict_lines.reset()
+        self._chooser.forget_poll()
         self.leaders = self.leaders.successor()
 
     def read(
@@ -146,7 +163,11 @@ class Sender:
             _, outcome = yield from self.follower.attempt(address, self.routes.own.id, False, send, deadline)
             return outcome
 
-        outcome = yield from self.repeat(attempt, deadline, lane, size)
+        # Lookups of shards and keyspaces have no kind of read, and a standby answers them.
+        needs_source = (
+            method is KEY_HISTORY or getattr(request, "read", READ_KIND_FOLLOWER) != READ_KIND_FOLLOWER
+        )
+        outcome = yield from self.repeat(attempt, deadline, lane, size, needs_source=needs_source)
         if isinstance(outcome, Failure):
             raise outcome.error()
         return outcome
@@ -180,7 +201,9 @@ class Sender:
                 if not write.maybe_replace_id(outcome):
                     return outcome
 
-        outcome = yield from self.repeat(attempt, deadline, lane, size, keys, is_write=True)
+        outcome = yield from self.repeat(
+            attempt, deadline, lane, size, keys, is_write=True, needs_source=True
+        )
         if isinstance(outcome, Failure):
             raise write.error(outcome)
         return outcome
@@ -193,6 +216,7 @@ class Sender:
         size: int = 0,
         keys: int = 0,
         is_write: bool = False,
+        needs_source: bool = False,
         on_failure: Callable[[Failure], None] | None = None,
     ) -> Steps[T | Failure]:
         """The result of the first successful attempt, or the failure to report."""
@@ -201,11 +225,13 @@ class Sender:
         is_large = cost >= LARGE_COST if is_write else size > SMALL_BYTES_MAX
         lane = lane or (Lane.LARGE if is_large else Lane.SMALL)
         began, place = self.environment.now(), retries.Place(self._lines)
-        progress = _Progress(self.routes.current, began, deadline, place, size, cost, is_write, lane)
+        progress = _Progress(
+            self.routes.current, began, deadline, place, size, cost, is_write, lane, needs_source
+        )
         reported = None
         try:
             while True:
-                outcome = yield from self._attempt_in_turn(attempt, progress, self.turns[lane])
+                outcome = yield from self._attempt_in_cluster(attempt, progress)
                 if not isinstance(outcome, Failure):
                     progress.place.succeed()
                     return outcome
@@ -233,7 +259,7 @@ class Sender:
         if current != watched and (yield from self.maybe_learn(current, deadline)):
             self.routes.leave(current)
         yield from self.maybe_learn(watched, deadline)
-        yield from self.follower.look_for_successor(min(deadline, self.environment.now() + QUICK_CHECK_MAX))
+        yield from self._look_at_strangers(min(deadline, self.environment.now() + QUICK_CHECK_MAX))
 
     def maybe_learn(self, address: str, deadline: float) -> Steps[Failure | None]:
         """Asks for the addresses if they may be outdated. Returns a failure if the node is unusable."""
@@ -265,7 +291,7 @@ class Sender:
                     is_usable = outcome.ready
             if not is_usable:
                 yield from self._searcher.maybe_find_ready_node(deadline)
-            yield from self.follower.look_for_successor(self.environment.now() + ATTEMPT_FIRST)
+            yield from self._look_at_strangers(self.environment.now() + ATTEMPT_FIRST)
         finally:
             self._next_idle_round_at = self.environment.now() + IDLE_PAUSE
 
@@ -279,6 +305,12 @@ class Sender:
 
     def time_left(self, deadline: float) -> float:
         return max(deadline - self.environment.now(), 0)
+
+    def _look_at_strangers(self, deadline: float) -> Steps[None]:
+        """Looks for the source of a standby, or for the promoted standby of a source, if that is due."""
+        if (address := self.routes.take_turn_for_stranger(self.environment.now())) is not None:
+            yield from self._chooser.maybe_look_for_source(deadline)
+            yield from self.follower.look_for_successor(address, deadline)
 
     def _learn(self, address: str, deadline: float) -> Steps[StatusResponse | Failure]:
         began = self.environment.now()
@@ -318,6 +350,28 @@ class Sender:
             return
         if (yield from self.follower.maybe_follow(address, status.cluster_id, end)):
             self.routes.return_to(address, origin)
+
+    def _attempt_in_cluster(self, attempt: Attempt[T], progress: _Progress) -> Steps[T | Failure]:
+        """Chooses the cluster first, if that is still needed."""
+        routes, turns, needs_source = self.routes, self.turns[progress.lane], progress.needs_source
+        if routes.certainty is Certainty.PROVISIONAL and not needs_source:
+            share = min(QUICK_CHECK_MAX, RETURN_CHECK_SHARE * self.time_left(progress.deadline))
+            yield from self._look_at_strangers(self.environment.now() + share)
+        if routes.serves(needs_source):
+            return (yield from self._attempt_in_turn(attempt, progress, turns))
+
+        wait_max = (progress.deadline - progress.began) / 2
+        refusal = yield from self._chooser.choose(progress.address, needs_source, wait_max, progress.deadline)
+        if refusal is not None:
+            return refusal
+        if routes.serves(needs_source):
+            progress.address = routes.current
+
+        outcome = yield from self._attempt_in_turn(attempt, progress, turns)
+        if routes.certainty is Certainty.OPEN and not isinstance(outcome, Failure):
+            # No endpoint reports its status.
+            routes.conclude(Certainty.FINAL)
+        return outcome
 
     def _attempt_in_turn(self, attempt: Attempt[T], progress: _Progress, turns: Turns) -> Steps[T | Failure]:
         turn = turns.join(progress.cost, progress.due)
