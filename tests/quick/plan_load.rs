@@ -107,7 +107,8 @@ impl Model {
 }
 
 fn keys_of(shard: &ShardView) -> std::ops::Range<u64> {
-    let number = |key: &Key| str::from_utf8(key).unwrap().parse().unwrap();
+    // A border is shortened: `32` is just below the key `32000`.
+    let number = |key: &Key| format!("{:0<5}", str::from_utf8(key).unwrap()).parse().unwrap();
     number(&shard.descriptor.range.start)..number(shard.descriptor.range.end.as_ref().unwrap())
 }
 

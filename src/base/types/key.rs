@@ -171,6 +171,12 @@ impl fmt::Debug for KeyRange {
     }
 }
 
+/// The shortest key above `low` that is not above `high`. `low` must be below `high`.
+pub fn shortest_between(low: &Key, high: &Key) -> Key {
+    let common = low.iter().zip(high).take_while(|(one, other)| one == other).count();
+    high.slice(..=common)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,6 +5,7 @@
 
 use quorate_base::codec::layout;
 use quorate_base::codec::layout::{Family, KeyParts, Slot};
+use quorate_base::types::key::shortest_between;
 use quorate_base::types::shard::Size;
 use quorate_base::types::{Key, KeyRange, Timestamp};
 
@@ -168,10 +169,4 @@ impl ShardReader {
         }
         Ok(())
     }
-}
-
-/// The shortest key above `low` that is not above `high`.
-fn shortest_between(low: &Key, high: &Key) -> Key {
-    let common = low.iter().zip(high).take_while(|(one, other)| one == other).count();
-    high.slice(..=common)
 }

@@ -209,7 +209,7 @@ fn draw_replica(shard: &mut ShardView, word: &str) {
 
 /// `a5`: five operations on the key a.
 fn sampled(word: &str) -> impl Iterator<Item = Key> {
-    let (key, count) = word.split_at(1);
+    let (key, count) = word.split_at(word.find(|letter: char| letter.is_ascii_digit()).unwrap());
     let key = Key::copy_from_slice(key.as_bytes());
     std::iter::repeat_n(key, number(count) as usize)
 }

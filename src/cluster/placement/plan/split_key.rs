@@ -4,6 +4,7 @@
 //! cross the new border.
 
 use quorate_base::types::Key;
+use quorate_base::types::key::shortest_between;
 use quorate_base::types::policy::Policy;
 
 use crate::placement::plan::draft::Draft;
@@ -19,8 +20,18 @@ pub(super) struct SplitKey {
     pub(super) left_percent: u64,
 }
 
-/// A key that makes the busiest part of the shard clearly lighter, according to the present and the earlier sample.
+/// The shortest key that divides the samples as the best sampled key does. Users without the right to read see borders.
 pub(super) fn split_key(draft: &Draft<'_>, shard: &ShardView) -> Result<SplitKey, Hold> {
+    let SplitKey { key, left_percent } = best_sampled_key(draft, shard)?;
+
+    let requests = draft.samples.iter().flat_map(|samples| samples.requests_to(&[shard]));
+    let sampled = requests.flat_map(Request::keys).chain(&shard.sample).chain(&shard.earlier_sample);
+    let before = sampled.filter(|other| **other < key).fold(&shard.descriptor.range.start, Ord::max);
+    Ok(SplitKey { key: shortest_between(before, &key), left_percent })
+}
+
+/// A key that makes the busiest part of the shard clearly lighter, according to the present and the earlier sample.
+fn best_sampled_key(draft: &Draft<'_>, shard: &ShardView) -> Result<SplitKey, Hold> {
     // Halves would only delay the merge, which saves more.
     if let Some(run) = draft.run_with(shard) {
         return Err(run.hold(draft.policy));

@@ -31,6 +31,10 @@ pub(super) struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
+    pub(super) fn keys(self) -> &'a [Key] {
+        self.keys
+    }
+
     pub(super) fn has_several_keys(&self) -> bool {
         self.keys.len() > 1
     }
