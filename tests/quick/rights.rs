@@ -247,6 +247,26 @@ fn without_tls_there_are_no_users() {
 }
 
 #[test]
+fn the_keys_of_a_standby_need_a_level() {
+    let delete = |key: &'static str| Mutation::Delete { key: key.into() };
+    let written = |operation| keys_written(Vec::new(), vec![put("k"), operation]);
+    for (request, needed) in [
+        (written(put("\0standby/users")), Level::Admin),
+        (written(Mutation::add("\0standby/users".into(), 1, None)), Level::Admin),
+        (written(delete("\0standby/users")), Level::Operate),
+        (written(put("\0standby/progress")), Level::Operate),
+        (written(delete("\0standby/owner")), Level::Operate),
+        (delete_range(KeyRange::of_prefix(b"\0standby/")), Level::Operate),
+        (delete_range(KeyRange::ALL), Level::None),
+    ] {
+        for level in Level::ALL {
+            let checked = check_keys(&subject(Rights::on_all_keys(level)), &request);
+            assert_eq!(checked.is_ok(), level >= needed, "{request:?} with the level {level}");
+        }
+    }
+}
+
+#[test]
 fn every_key_of_a_request_needs_a_right() {
     let grant = |prefix: &[u8], read, write| KeyGrant { range: KeyRange::of_prefix(prefix), read, write };
     let keys = vec![grant(b"r/", true, false), grant(b"w/", false, true)];

@@ -18,9 +18,10 @@ use quorate_base::types::access::Level;
 use quorate_base::types::caller::Credentials;
 use quorate_base::types::keyspace::in_etcd_keyspace;
 use quorate_base::types::overview::Arrangement;
-use quorate_base::types::request::WriteKind;
+use quorate_base::types::request::{Mutation, WriteKind};
 use quorate_base::types::rights::{KeyAccess, Rights};
 use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::standby::{USERS_KEY, is_internal_key};
 use quorate_cluster::node::members::access::Subject;
 
 /// Ranges that an error names.
@@ -201,14 +202,30 @@ pub fn check_keys(subject: &Subject, request: &KeyRequest) -> Result<()> {
                 let mut operations = operations.iter();
                 operations.try_for_each(|operation| {
                     check_key(subject, KeyAccess::Write, operation.key())?;
+                    check_level(subject, level_to_change(operation))?;
                     check_etcd_keyspace(subject, operation.key())
                 })
             }
             WriteKind::Range { range, .. } => {
                 check_range(subject, KeyAccess::Write, range)?;
+                // A wider range needs no level, since a standby refuses every deletion of a range.
+                if is_internal_key(&range.start) {
+                    check_level(subject, Level::Operate)?;
+                }
                 check_etcd_keyspace(subject, &range.start)
             }
         },
+    }
+}
+
+/// Administrators' commands trust the keys of a standby. `standby run` deletes the users that [`USERS_KEY`] names.
+fn level_to_change(operation: &Mutation) -> Level {
+    if *operation.key() == USERS_KEY && operation.leaves_value() {
+        Level::Admin
+    } else if is_internal_key(operation.key()) {
+        Level::Operate
+    } else {
+        Level::None
     }
 }
 
