@@ -4297,7 +4297,7 @@ pub struct AccessToken {
 /// The hash of a password.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AccessPassword {
-    /// 16 random bytes.
+    /// 16 random bytes. They begin with `short` if the password is known to have fewer than 16 characters.
     #[prost(bytes = "bytes", tag = "1")]
     pub salt: ::prost::bytes::Bytes,
     /// The hash of the password with argon2id, 19 MiB and 2 passes: 32 bytes. With is_of_token, SHA-256 of the token that
@@ -4608,6 +4608,9 @@ pub struct InspectResponse {
     /// The users that need a new token.
     #[prost(message, repeated, tag = "21")]
     pub expiring_tokens: ::prost::alloc::vec::Vec<ExpiringToken>,
+    /// The users that have a level and a password of fewer than 16 characters. Empty unless the caller has the level ADMIN.
+    #[prost(string, repeated, tag = "70")]
+    pub short_passwords: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// How often in the last 5 minutes other nodes have replaced it as a leader through elections. Elections at the same time
     /// count once.
     #[prost(uint32, tag = "22")]

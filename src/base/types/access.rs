@@ -228,6 +228,11 @@ impl AccessTable {
         self.roles.iter().filter(move |role| user.roles.contains(&role.name))
     }
 
+    /// The highest level of the user's roles.
+    pub fn level_of(&self, user: &AccessUser) -> Level {
+        self.roles_of(user).map(|role| role.level).max().unwrap_or_default()
+    }
+
     /// The part of the table that a user may see without the level `admin`: its own record and roles. The record says
     /// whether there is a password, without the hash from which it could be guessed.
     pub fn only(&self, name: Option<&AccessName>) -> AccessTable {

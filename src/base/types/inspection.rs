@@ -50,6 +50,8 @@ pub struct Inspection {
     pub certificate_left_s: Option<i64>,
     /// The users that need a new token.
     pub expiring_tokens: Vec<ExpiringToken>,
+    /// The users that have a level and a short password. Empty unless the caller has the level `admin`.
+    pub short_passwords: Vec<String>,
     /// The names of each connected certificate that has all keys because it belongs to no user.
     pub certified: Vec<Vec<String>>,
     /// The age of the last complete backup that it knows.

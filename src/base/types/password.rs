@@ -3,6 +3,9 @@
 //! A caller exchanges its password for a token once. The token follows from the password, so every node recognizes it,
 //! and it is valid until the password changes. The cluster stores only a hash of the token, which reveals neither. To
 //! guess a password from it takes processor time and memory for each attempt.
+//!
+//! Backups have these hashes, so a user with a level needs a long password. The salt says whether a password is short. That way the
+//! mark survives nodes, commands and backups of earlier releases.
 
 use std::fmt;
 
@@ -14,6 +17,15 @@ use crate::types::access::{TokenHash, new_token};
 /// Memory that one hash takes.
 const MEMORY_KIB: u32 = 19 * 1_024;
 const PASSES: u32 = 2;
+/// Characters in the password of a user with a level.
+pub const LONG_CHARS_MIN: usize = 16;
+/// Begins the salt of a short password.
+const SHORT_MARK: &[u8] = b"short";
+
+/// Whether a password is too short for a user with a level.
+pub fn is_short(password: &str) -> bool {
+    password.chars().count() < LONG_CHARS_MIN
+}
 
 /// What is known of a password.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -37,6 +49,19 @@ impl StoredPassword {
     /// Stands for a password that is not shown or does not exist. No password fits it.
     pub const HIDDEN: StoredPassword =
         StoredPassword { salt: [0; 16], hash: PasswordHash::OfToken(TokenHash([0; 32])) };
+
+    /// What is stored of a new password. This takes some hundredths of a second.
+    pub fn new(password: &str, mut random: [u8; 16]) -> StoredPassword {
+        if is_short(password) {
+            random[..SHORT_MARK.len()].copy_from_slice(SHORT_MARK);
+        }
+        StoredPassword::of(password, random)
+    }
+
+    /// False also for a short password that an earlier release has stored.
+    pub fn is_known_short(&self) -> bool {
+        self.salt.starts_with(SHORT_MARK)
+    }
 
     /// Computes the hash of a password. This takes some hundredths of a second.
     pub fn of(password: &str, salt: [u8; 16]) -> StoredPassword {
@@ -129,5 +154,12 @@ mod tests {
         }
         assert!(!stored.is_same(&StoredPassword::of("b", [7; 16])));
         assert!(!stored.is_same(&StoredPassword { salt: [8; 16], ..stored }));
+    }
+
+    #[test]
+    fn a_password_of_fewer_than_16_characters_is_marked() {
+        let is_marked =
+            |password: String| StoredPassword::new(&password, [7; 16]).without_secret().is_known_short();
+        assert!(is_marked("ä".repeat(15)) && !is_marked("a".repeat(16)));
     }
 }

@@ -70,6 +70,7 @@ use quorate_base::types::access::{TokenHash, is_token};
 use quorate_base::types::caller::{Caller, Credentials};
 use quorate_base::types::keyspace::Keyspace;
 use quorate_base::types::overview::Arrangement;
+use quorate_base::types::password::is_short;
 use quorate_cluster::node::replicas::replica::Replica;
 use quorate_cluster::raft::Group;
 
@@ -186,7 +187,12 @@ impl EtcdApi {
                 };
             }
             let address = caller.address.map(|address| address.ip());
-            self.0.passwords.check(user, address, host.cluster.access.password(user)?, password).await
+            let stored = host.cluster.access.password(user)?;
+            let token = self.0.passwords.check(user, address, stored, password).await?;
+            if let Some(stored) = stored.filter(|_| is_short(password)) {
+                host.cluster.access.record_short_password(user, stored);
+            }
+            Ok(token)
         };
         let checked = checked.await;
         audit::refusal(caller, RequestKind::Control, &checked);

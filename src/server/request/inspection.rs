@@ -14,6 +14,7 @@ use quorate_base::env::tasks::offload;
 use quorate_base::injected::is_injected;
 use quorate_base::telemetry::control_groups::{ControlGroups, read_file};
 use quorate_base::telemetry::{latest, traffic};
+use quorate_base::types::access::Level;
 use quorate_base::types::inspection::{
     Inspection, InspectionQuery, KeySample, NodeTotals, SampledKey, WrittenShards,
 };
@@ -51,6 +52,9 @@ pub(crate) async fn inspect(host: &Host, query: InspectionQuery, context: Contex
         keep_visible(&mut writes.example, &context.subject.rights, &keyspaces);
         writes.borders.retain(|key| is_readable(key, &context.subject.rights));
     }
+    if context.subject.rights.level() < Level::Admin {
+        inspection.short_passwords.clear();
+    }
     Ok(inspection)
 }
 
@@ -71,6 +75,7 @@ async fn inspect_here(host: &Host, shard: Option<ShardId>) -> Inspection {
         host.clock.median_ms().map(|median| host.clock.unchecked_ms() as i64 - median as i64);
     inspection.certificate_left_s = latest::certificate_left_s();
     inspection.expiring_tokens = host.cluster.access.expiring_tokens();
+    inspection.short_passwords = host.cluster.access.users_with_short_passwords();
     inspection.certified = host.cluster.access.connected_certified().unwrap_or_default();
     inspection.groups_lacking_replicas = latest::groups_lacking_replicas();
     let groups = host.replicas.registry.groups();

@@ -114,6 +114,29 @@ async fn a_password_is_read_from_standard_input_and_only_its_hash_is_sent() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn no_command_gives_a_user_both_a_level_and_a_short_password() {
+    const SHORT: &str = "fifteen letters";
+    const LONG: &str = "sixteen letters!";
+    let cluster = Cluster::new();
+    run_all(&cluster, &["role set app --prefix a --read", "role set viewer --level view"]).await;
+    for (command, password, is_refused) in [
+        ("user create ann --role viewer --password", SHORT, true),
+        ("user create ann --role app --password", SHORT, false),
+        ("user set ann --role viewer", "", true),
+        ("role set app --level admin", "", true),
+        ("user password ann", LONG, false),
+        ("role set app --level admin", "", false),
+        ("user password ann", SHORT, true),
+    ] {
+        let before = cluster.state().access.0;
+        let words: Vec<&str> = command.split(' ').collect();
+        let result = run_with_stdin(&cluster, &words, password.as_bytes()).await;
+        assert_eq!(result.err.contains("fewer than 16 characters"), is_refused, "{command}: {}", result.err);
+        assert_eq!(cluster.state().access.0 == before, is_refused, "{command}: {}", result.err);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_user_with_a_certificate_gets_a_warning_while_others_need_no_user() {
     let cluster = Cluster::new();
     let warning = "a certificate that belongs to no user may read and change all keys";

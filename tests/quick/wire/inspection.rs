@@ -31,6 +31,7 @@ pub fn inspection() -> Inspection {
     all.closure = Some("closed".to_owned());
     all.sync_under_way = time(30);
     all.space_returns_in = time(31);
+    all.short_passwords = vec!["ann".to_owned()];
     all.expiring_tokens = vec![ExpiringToken { left_s: -32, user: "shop".to_owned() }];
     all.certified = vec![vec!["spiffe://a/shop".to_owned(), "shop".to_owned()]];
     (all.clock_ahead_ms, all.certificate_left_s) = (Some(-15), Some(-16));

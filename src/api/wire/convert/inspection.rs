@@ -51,6 +51,7 @@ pub fn inspection_out(inspection: Inspection) -> v1::InspectResponse {
         clock_ahead_ms: inspection.clock_ahead_ms,
         certificate_left_s: inspection.certificate_left_s,
         expiring_tokens: inspection.expiring_tokens.into_iter().map(encode_token).collect(),
+        short_passwords: inspection.short_passwords,
         certified: inspection.certified.into_iter().map(|names| v1::CertificateNames { names }).collect(),
         backup_age_ms: millis(inspection.backup_age),
         standby_behind_ms: millis(inspection.standby_behind),
@@ -94,6 +95,7 @@ pub fn inspection_of(message: v1::InspectResponse) -> Result<Inspection> {
     inspection.clock_ahead_ms = message.clock_ahead_ms;
     inspection.certificate_left_s = message.certificate_left_s;
     inspection.expiring_tokens = message.expiring_tokens.into_iter().map(decode_token).collect();
+    inspection.short_passwords = message.short_passwords;
     inspection.certified = message.certified.into_iter().map(|certificate| certificate.names).collect();
     inspection.backup_age = message.backup_age_ms.map(Duration::from_millis);
     inspection.standby_behind = message.standby_behind_ms.map(Duration::from_millis);

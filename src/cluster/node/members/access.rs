@@ -55,6 +55,8 @@ pub struct Access {
     /// Set with TLS. The node then needs the table to be ready.
     clients: OnceLock<Arc<OpenClients>>,
     root: Arc<Subject>,
+    /// The short password with which each user has last logged in. Earlier releases have not marked such passwords.
+    short_logins: Mutex<HashMap<String, StoredPassword>>,
     clock: Clock,
     saved: SavedList,
 }
@@ -76,6 +78,7 @@ impl Access {
             current: RwLock::default(),
             clients: OnceLock::new(),
             root: Subject::of("root", None, Rights::on_all_keys(Level::Admin)),
+            short_logins: Mutex::default(),
             clock,
             saved,
         };
@@ -196,6 +199,24 @@ impl Access {
     /// The password of a user, if both exist.
     pub fn password(&self, user: &str) -> Result<Option<StoredPassword>> {
         Ok(self.required()?.passwords.get(user).copied())
+    }
+
+    /// Records that the present password of a user is short.
+    pub fn record_short_password(&self, user: &str, password: StoredPassword) {
+        self.short_logins.locked().insert(user.to_owned(), password);
+    }
+
+    /// The users that have a level and a password that is known to be short.
+    pub fn users_with_short_passwords(&self) -> Vec<String> {
+        let Some(known) = self.known() else { return Vec::new() };
+        let logins = self.short_logins.locked();
+        let is_short = |user: &String| {
+            let password = known.passwords.get(user);
+            password.is_some_and(|password| password.is_known_short() || logins.get(user) == Some(password))
+        };
+
+        let with_level = known.users.iter().filter(|user| user.rights.level() > Level::None);
+        with_level.map(|user| user.name.clone()).filter(is_short).collect()
     }
 
     /// The name and the rights of a caller.
@@ -451,6 +472,22 @@ mod tests {
         assert!(named(&access, &Credentials::Missing).contains("neither a token nor a certificate"));
         access.learn(Some(stored(2, AccessTable { accepts_certified: false, ..table() }))).await;
         assert!(named(&access, &certificate("other")).contains("belongs to no user"));
+    }
+
+    #[tokio::test]
+    async fn a_short_password_of_an_earlier_release_is_named_from_its_login_until_it_is_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let access = open(dir.path());
+        let mut table = table();
+        access.learn(Some(stored(1, table.clone()))).await;
+        assert!(access.users_with_short_passwords().is_empty());
+
+        access.record_short_password("ann", access.password("ann").unwrap().unwrap());
+        assert_eq!(access.users_with_short_passwords(), ["ann"]);
+
+        table.users[0].password = Some(StoredPassword::HIDDEN);
+        access.learn(Some(stored(2, table))).await;
+        assert!(access.users_with_short_passwords().is_empty());
     }
 
     #[tokio::test]

@@ -440,6 +440,7 @@ fn each_further_cause_has_its_summary() {
             round.on(1).budgets = vec![budget];
         }),
         summary(|round, _| round.on(3).certificate_left_s = Some(9 * 86_400)),
+        summary(|round, _| round.on(2).short_passwords = vec!["ann".to_owned()]),
         summary(|round, _| {
             round.placed().overview.shards[0].report.as_mut().unwrap().size.bytes = 3_000 * MIB;
             round.placed().engines = [(NODES[0], "sled".to_owned())].into();
@@ -461,6 +462,7 @@ fn each_further_cause_has_its_summary() {
         "1. Requests of address 10.0.0.7 are refused, because it sends too many at once.",
         "1. A budget of memory on n1 was full, so requests have waited or were refused.",
         "1. The certificate of n3 or its CA expires in 9 days.",
+        "1. User ann has a level and a short password.",
         "1. Another storage engine suits this much data better.",
     ];
     assert_eq!(found, expected);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_base::types::outliers::CLOCKS_APART_MS_MAX;
+use quorate_base::types::password::LONG_CHARS_MIN;
 use quorate_base::types::{NodeId, engine_advice};
 use quorate_client::snapshot_time::{common_timestamp, is_ahead};
 
@@ -33,6 +34,7 @@ pub(super) fn findings(seen: &Observations) -> Vec<Finding> {
         expiry_backlog(seen),
         shards_ahead(seen),
         tokens(seen),
+        short_passwords(seen),
         pause(seen),
         closure(seen),
         standby(seen),
@@ -148,6 +150,24 @@ fn tokens(seen: &Observations) -> Option<Finding> {
         ),
         next_step: format!(
             "Create one with `quorate user token {user}`, or revoke a token that is not needed."
+        ),
+    })
+}
+
+fn short_passwords(seen: &Observations) -> Option<Finding> {
+    let users: BTreeSet<String> =
+        seen.inspections().into_values().flat_map(|it| it.short_passwords.clone()).collect();
+    let user = users.first()?.clone();
+    Some(Finding {
+        kind: Kind::ShortPassword,
+        nodes: Vec::new(),
+        summary: format!("User {user} has a level and a short password."),
+        evidence: format!(
+            "A reader of a backup could guess it. Users that need a longer one: {}.",
+            named(users.into_iter().collect())
+        ),
+        next_step: format!(
+            "Set one of at least {LONG_CHARS_MIN} characters with `quorate user password {user}`."
         ),
     })
 }

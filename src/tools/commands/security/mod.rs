@@ -3,3 +3,4 @@
 pub mod role;
 pub mod user;
 pub mod cert;
+mod short_passwords;

@@ -14,6 +14,7 @@ use crate::commands::common::failure::Failure;
 use crate::commands::common::render::table;
 use crate::commands::common::{render, text};
 use crate::commands::data::keys::{EncodingArgs, RangeArgs};
+use crate::commands::security::short_passwords;
 
 #[derive(Debug, Subcommand)]
 pub enum RoleCommand {
@@ -126,6 +127,7 @@ async fn range_of_keyspace(name: &KeyspaceName, admin: &Admin) -> Result<KeyRang
 async fn set(args: SetArgs, context: &Context) -> Result<(), Failure> {
     let admin = context.admin()?;
     let role = args.role(&admin).await?;
+    short_passwords::check_role(&role, &admin).await?;
     access::change(AccessChange::PutRole(role.clone()), &admin, context).await?;
     let line = format!("role {}: level {}, {}", role.name, role.level, keys(&role));
     context.print_result(object(&role), &line)

@@ -21,6 +21,7 @@ use crate::commands::admin::limit;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{EXIT_NOT_FOUND, Failure};
 use crate::commands::common::render::{NONE, table};
+use crate::commands::security::short_passwords;
 
 /// Longer than any password. The first line of another file is refused.
 const PASSWORD_BYTES_MAX: usize = 1_024;
@@ -102,7 +103,7 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
         return Err(Failure::bad_input(reason));
     }
     let password = args.password.then(|| read_password(context)).transpose()?;
-    let password = password.map(|password| StoredPassword::of(&password, Randomness.bytes()));
+    let password = password.map(|password| StoredPassword::new(&password, Randomness.bytes()));
     let created = args.token.then(|| NewToken::create(args.expires));
     let user = AccessUser {
         name: name.clone(),
@@ -113,6 +114,7 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
         change: 0,
     };
     let admin = context.admin()?;
+    short_passwords::check_user(&user, &admin).await?;
     let was_open = accepts_certified(&admin).await == Some(true);
     put(user, created, &admin, context).await?;
     limit::warn_of_earlier_limit(&name, &admin, context).await;
@@ -218,6 +220,7 @@ async fn set(args: SetArgs, context: &Context) -> Result<(), Failure> {
     };
     if !args.role.is_empty() {
         user.roles = args.role;
+        short_passwords::check_user(&user, &admin).await?;
     }
     if !args.certificate.is_empty() {
         user.certificates = args.certificate;
@@ -288,7 +291,7 @@ async fn revoke(args: RevokeArgs, context: &Context) -> Result<(), Failure> {
 #[command(after_help = "\
 Reads the password from the first line of standard input. Clients of etcd send it with the name of the
 user. All others use a token or a certificate. Clients must log in again, unless the password is the same
-as before.
+as before. The password of a user with a level needs at least 16 characters.
 
 Example:
   quorate user password kube < kube.password
@@ -302,9 +305,12 @@ async fn password(args: PasswordArgs, context: &Context) -> Result<(), Failure> 
     let admin = context.admin()?;
     let mut user = find(&args.name, &admin).await?;
     let password = read_password(context)?;
+    let former = user.password.replace(StoredPassword::new(&password, Randomness.bytes()));
+    short_passwords::check_user(&user, &admin).await?;
+
     // Another salt would end the tokens of all clients.
-    if user.password.is_none_or(|stored| stored.token_for(&password).is_none()) {
-        user.password = Some(StoredPassword::of(&password, Randomness.bytes()));
+    if former.is_some_and(|former| former.token_for(&password).is_some()) {
+        user.password = former;
     }
     put(user, None, &admin, context).await
 }

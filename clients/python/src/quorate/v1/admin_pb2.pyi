@@ -633,7 +633,7 @@ class ExpiringToken(_message.Message):
     def __init__(self, user: _Optional[str] = ..., left_s: _Optional[int] = ...) -> None: ...
 
 class InspectResponse(_message.Message):
-    __slots__ = ("report", "disk", "refuses_puts", "history_held_ms", "read_time_us", "clock_ahead_ms", "certificate_left_s", "backup_age_ms", "standby_behind_ms", "groups_lacking_replicas", "conditional_writes", "failed_conditions", "disk_reads", "processor_periods", "throttled_periods", "shards", "failed_condition_keys", "slowed_callers", "sync_under_way_ms", "space_returns_in_ms", "expiring_tokens", "times_deposed", "budgets", "closed_readers", "copies", "writes", "expiry_overdue_shard", "expiry_overdue_ms", "merge_needs_bytes", "closure", "shards_with_lost_entries", "rebuilt_shards", "certified", "small_requests", "slow_small_requests")
+    __slots__ = ("report", "disk", "refuses_puts", "history_held_ms", "read_time_us", "clock_ahead_ms", "certificate_left_s", "backup_age_ms", "standby_behind_ms", "groups_lacking_replicas", "conditional_writes", "failed_conditions", "disk_reads", "processor_periods", "throttled_periods", "shards", "failed_condition_keys", "slowed_callers", "sync_under_way_ms", "space_returns_in_ms", "expiring_tokens", "short_passwords", "times_deposed", "budgets", "closed_readers", "copies", "writes", "expiry_overdue_shard", "expiry_overdue_ms", "merge_needs_bytes", "closure", "shards_with_lost_entries", "rebuilt_shards", "certified", "small_requests", "slow_small_requests")
     REPORT_FIELD_NUMBER: _ClassVar[int]
     DISK_FIELD_NUMBER: _ClassVar[int]
     REFUSES_PUTS_FIELD_NUMBER: _ClassVar[int]
@@ -655,6 +655,7 @@ class InspectResponse(_message.Message):
     SYNC_UNDER_WAY_MS_FIELD_NUMBER: _ClassVar[int]
     SPACE_RETURNS_IN_MS_FIELD_NUMBER: _ClassVar[int]
     EXPIRING_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    SHORT_PASSWORDS_FIELD_NUMBER: _ClassVar[int]
     TIMES_DEPOSED_FIELD_NUMBER: _ClassVar[int]
     BUDGETS_FIELD_NUMBER: _ClassVar[int]
     CLOSED_READERS_FIELD_NUMBER: _ClassVar[int]
@@ -690,6 +691,7 @@ class InspectResponse(_message.Message):
     sync_under_way_ms: int
     space_returns_in_ms: int
     expiring_tokens: _containers.RepeatedCompositeFieldContainer[ExpiringToken]
+    short_passwords: _containers.RepeatedScalarFieldContainer[str]
     times_deposed: int
     budgets: _containers.RepeatedCompositeFieldContainer[MemoryBudget]
     closed_readers: int
@@ -704,7 +706,7 @@ class InspectResponse(_message.Message):
     certified: _containers.RepeatedCompositeFieldContainer[CertificateNames]
     small_requests: int
     slow_small_requests: int
-    def __init__(self, report: _Optional[_Union[NodeReport, _Mapping]] = ..., disk: _Optional[_Union[DiskParts, _Mapping]] = ..., refuses_puts: bool = ..., history_held_ms: _Optional[int] = ..., read_time_us: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., certificate_left_s: _Optional[int] = ..., backup_age_ms: _Optional[int] = ..., standby_behind_ms: _Optional[int] = ..., groups_lacking_replicas: _Optional[int] = ..., conditional_writes: _Optional[int] = ..., failed_conditions: _Optional[int] = ..., disk_reads: _Optional[int] = ..., processor_periods: _Optional[int] = ..., throttled_periods: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[KeySample, _Mapping]]] = ..., failed_condition_keys: _Optional[_Union[KeySample, _Mapping]] = ..., slowed_callers: _Optional[_Iterable[_Union[SlowedCaller, _Mapping]]] = ..., sync_under_way_ms: _Optional[int] = ..., space_returns_in_ms: _Optional[int] = ..., expiring_tokens: _Optional[_Iterable[_Union[ExpiringToken, _Mapping]]] = ..., times_deposed: _Optional[int] = ..., budgets: _Optional[_Iterable[_Union[MemoryBudget, _Mapping]]] = ..., closed_readers: _Optional[int] = ..., copies: _Optional[_Iterable[_Union[CopyProgress, _Mapping]]] = ..., writes: _Optional[_Iterable[_Union[WrittenShards, _Mapping]]] = ..., expiry_overdue_shard: _Optional[int] = ..., expiry_overdue_ms: _Optional[int] = ..., merge_needs_bytes: _Optional[int] = ..., closure: _Optional[str] = ..., shards_with_lost_entries: _Optional[_Iterable[int]] = ..., rebuilt_shards: _Optional[_Iterable[int]] = ..., certified: _Optional[_Iterable[_Union[CertificateNames, _Mapping]]] = ..., small_requests: _Optional[int] = ..., slow_small_requests: _Optional[int] = ...) -> None: ...
+    def __init__(self, report: _Optional[_Union[NodeReport, _Mapping]] = ..., disk: _Optional[_Union[DiskParts, _Mapping]] = ..., refuses_puts: bool = ..., history_held_ms: _Optional[int] = ..., read_time_us: _Optional[int] = ..., clock_ahead_ms: _Optional[int] = ..., certificate_left_s: _Optional[int] = ..., backup_age_ms: _Optional[int] = ..., standby_behind_ms: _Optional[int] = ..., groups_lacking_replicas: _Optional[int] = ..., conditional_writes: _Optional[int] = ..., failed_conditions: _Optional[int] = ..., disk_reads: _Optional[int] = ..., processor_periods: _Optional[int] = ..., throttled_periods: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[KeySample, _Mapping]]] = ..., failed_condition_keys: _Optional[_Union[KeySample, _Mapping]] = ..., slowed_callers: _Optional[_Iterable[_Union[SlowedCaller, _Mapping]]] = ..., sync_under_way_ms: _Optional[int] = ..., space_returns_in_ms: _Optional[int] = ..., expiring_tokens: _Optional[_Iterable[_Union[ExpiringToken, _Mapping]]] = ..., short_passwords: _Optional[_Iterable[str]] = ..., times_deposed: _Optional[int] = ..., budgets: _Optional[_Iterable[_Union[MemoryBudget, _Mapping]]] = ..., closed_readers: _Optional[int] = ..., copies: _Optional[_Iterable[_Union[CopyProgress, _Mapping]]] = ..., writes: _Optional[_Iterable[_Union[WrittenShards, _Mapping]]] = ..., expiry_overdue_shard: _Optional[int] = ..., expiry_overdue_ms: _Optional[int] = ..., merge_needs_bytes: _Optional[int] = ..., closure: _Optional[str] = ..., shards_with_lost_entries: _Optional[_Iterable[int]] = ..., rebuilt_shards: _Optional[_Iterable[int]] = ..., certified: _Optional[_Iterable[_Union[CertificateNames, _Mapping]]] = ..., small_requests: _Optional[int] = ..., slow_small_requests: _Optional[int] = ...) -> None: ...
 
 class CertificateNames(_message.Message):
     __slots__ = ("names",)

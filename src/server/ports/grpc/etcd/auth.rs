@@ -169,7 +169,7 @@ impl EtcdService {
             _ if is_token(&password) => "must not begin like a token",
             _ => {
                 return Ok(offload(move || {
-                    StoredPassword::of(&password, Randomness.bytes()).without_secret()
+                    StoredPassword::new(&password, Randomness.bytes()).without_secret()
                 })
                 .await);
             }
