@@ -32,6 +32,7 @@ use quorate_base::types::caller::{Caller, Credentials};
 use quorate_base::types::defrag::{DefragAnswer, DefragRequest};
 use quorate_base::types::log::Vote;
 use quorate_base::types::node::DiskSpace;
+use quorate_base::types::overview::Arrangement;
 use quorate_base::types::shard::{self, ShardDescriptor};
 use quorate_base::types::{ClusterId, GroupId, NodeId, RequestId, ShardId};
 use quorate_cluster::node::changes::membership_step::MembershipChange;
@@ -50,7 +51,9 @@ use crate::host::{ClusterView, Host, LocalReplicas};
 use crate::host_cell::HostCell;
 use crate::keys::key_requests::{has_changed, serve_authorized, serve_keys};
 use crate::keys::standby::Guarded;
-use crate::keys::{key_history, keyspace_driver, range_checks, scan_driver, standby, transactions};
+use crate::keys::{
+    key_history, keyspace_deletion, keyspace_driver, range_checks, scan_driver, standby, transactions,
+};
 use crate::memory::answer_sizes;
 use crate::memory::budgets::{Receiver, Wait};
 use crate::memory::room::{self, Attempt, Need};
@@ -339,6 +342,10 @@ async fn serve_admin(host: &Host, request: AdminRequest, context: Context<'_>) -
             standby::change_closure(&host.cluster, change, context.until).await?;
             Ok(AdminResponse::ChangeClosure)
         }
+        AdminRequest::Arrange(Arrangement::DeleteKeyspace { name }) if !context.is_forwarded => {
+            keyspace_deletion::delete(host, &name, context.until).await?;
+            Ok(AdminResponse::Arrange)
+        }
         AdminRequest::Arrange(arrangement) if !context.is_forwarded => {
             standby::check_arrangement(&host.cluster, &arrangement)?;
 
@@ -473,6 +480,10 @@ async fn serve_internal(host: &Host, request: InternalRequest, until: Instant) -
         InternalRequest::HoldKeys(hold) => {
             transactions::hold(host, hold, forwarded).await?;
             InternalResponse::HoldKeys
+        }
+        InternalRequest::CloseKeyspace(closure) => {
+            host.cluster.keyspaces.change_closure(closure, &host.cluster.placement, until).await?;
+            InternalResponse::CloseKeyspace
         }
         InternalRequest::SurveyNode(probed) => {
             InternalResponse::SurveyNode(Box::new(host.replicas.survivor.survey(probed).await?))

@@ -324,12 +324,9 @@ async fn names_are_used_once(rig: &Rig) {
     let deleted = "keyspace orders was deleted and its name cannot be reused";
     let again = create(rig, hash("orders", 16, 4)).await;
     assert_eq!(again, Err(Error::invalid("create_keyspace", deleted)));
-    let end = tokio::time::Instant::now() + READY;
     for node in 0..3 {
-        while get(&within(rig, node, "orders"), key(1)).await != Err(absent("orders")) {
-            assert!(tokio::time::Instant::now() < end, "n{} still serves the deleted keyspace", node + 1);
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let put = within(rig, node, "orders").put(key(1), "late".into(), WriteOptions::default()).await;
+        assert_eq!(put.map(drop), Err(absent("orders")), "n{}", node + 1);
     }
     let prefix = Some(Key::from("k0"));
     let layout = Layout::Hash(Buckets::of(None, None));

@@ -475,6 +475,9 @@ impl RecordingNode {
                 }))
             }
             Request::Internal(InternalRequest::HoldKeys(_)) => Response::Internal(InternalResponse::HoldKeys),
+            Request::Internal(InternalRequest::CloseKeyspace(_)) => {
+                Response::Internal(InternalResponse::CloseKeyspace)
+            }
             Request::Admin(AdminRequest::Recover(request)) => {
                 Response::Admin(AdminResponse::Recover(recovery::report(request)))
             }

@@ -279,6 +279,11 @@ impl Net {
         }
     }
 
+    /// Dropping a call to the result ends its work on the node, as a broken connection does. Calls through a channel continue.
+    pub fn handler(&self, node: NodeId) -> HostCell {
+        self.find(node).expect("the node runs").handler
+    }
+
     fn find(&self, node: NodeId) -> Result<Reached> {
         let found = self.state().nodes.get(&node).cloned();
         found
@@ -649,6 +654,7 @@ fn kind(request: &Request) -> &'static str {
         Request::Internal(InternalRequest::HasChanged(..)) => "has changed",
         Request::Internal(InternalRequest::HoldKeys(_)) => "hold keys",
         Request::Internal(InternalRequest::LeaseTimes(..)) => "lease times",
+        Request::Internal(InternalRequest::CloseKeyspace(_)) => "close keyspace",
         Request::Internal(InternalRequest::SurveyNode(_)) => "survey",
         Request::Internal(InternalRequest::RecoverNode(_)) => "step of a recovery",
         Request::Internal(InternalRequest::Fitness(_)) => "fitness",

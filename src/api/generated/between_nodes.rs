@@ -566,6 +566,32 @@ pub mod transport_client {
                 .insert(GrpcMethod::new("quorate.v1.Transport", "HoldKeys"));
             self.inner.unary(req, path, codec).await
         }
+        /// Closes a keyspace for the writes of the receiver's clients, or ends that. Answers when the writes in progress have ended.
+        /// Safe to retry.
+        pub async fn close_keyspace(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CloseKeyspaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CloseKeyspaceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::checked::CheckedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Transport/CloseKeyspace",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Transport", "CloseKeyspace"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns the remaining times of the leases of etcd clients when a session of the receiver has ended. Changes nothing.
         pub async fn read_lease_times(
             &mut self,
@@ -959,6 +985,15 @@ pub mod transport_server {
             request: tonic::Request<super::HoldKeysRequest>,
         ) -> std::result::Result<
             tonic::Response<super::HoldKeysResponse>,
+            tonic::Status,
+        >;
+        /// Closes a keyspace for the writes of the receiver's clients, or ends that. Answers when the writes in progress have ended.
+        /// Safe to retry.
+        async fn close_keyspace(
+            &self,
+            request: tonic::Request<super::CloseKeyspaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CloseKeyspaceResponse>,
             tonic::Status,
         >;
         /// Returns the remaining times of the leases of etcd clients when a session of the receiver has ended. Changes nothing.
@@ -1946,6 +1981,51 @@ pub mod transport_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = HoldKeysSvc(inner);
+                        let codec = crate::wire::checked::CheckedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Transport/CloseKeyspace" => {
+                    #[allow(non_camel_case_types)]
+                    struct CloseKeyspaceSvc<T: Transport>(pub Arc<T>);
+                    impl<
+                        T: Transport,
+                    > tonic::server::UnaryService<super::CloseKeyspaceRequest>
+                    for CloseKeyspaceSvc<T> {
+                        type Response = super::CloseKeyspaceResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CloseKeyspaceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Transport>::close_keyspace(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CloseKeyspaceSvc(inner);
                         let codec = crate::wire::checked::CheckedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -8116,6 +8116,22 @@ pub struct HasChangedResponse {
     #[prost(bool, tag = "1")]
     pub changed: bool,
 }
+/// Keeps writes out of a keyspace during one attempt to delete it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CloseKeyspaceRequest {
+    /// The name of the keyspace.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// A random id of the attempt.
+    #[prost(fixed64, tag = "2")]
+    pub attempt: u64,
+    /// The time after which placement knows the result of the attempt, in milliseconds. 0: it knows it now.
+    #[prost(uint32, tag = "3")]
+    pub lasts_ms: u32,
+}
+/// The response to CloseKeyspaceRequest.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CloseKeyspaceResponse {}
 /// Asks for the remaining times of leases.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadLeaseTimesRequest {

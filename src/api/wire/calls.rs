@@ -440,6 +440,10 @@ impl Outgoing {
                 self.transport().hold_keys(self.wrap(transactions::hold_out(hold))).await?;
                 Ok(InternalResponse::HoldKeys)
             }
+            InternalRequest::CloseKeyspace(closure) => {
+                self.transport().close_keyspace(self.wrap(admin::closure_out(closure))).await?;
+                Ok(InternalResponse::CloseKeyspace)
+            }
             InternalRequest::SurveyNode(probed) => {
                 let response = self.transport().survey_node(self.wrap(recovery::probed_out(probed))).await?;
                 Ok(InternalResponse::SurveyNode(Box::new(recovery::survey_of(response.into_inner())?)))

@@ -300,8 +300,9 @@ impl EtcdApi {
         self.ensure_keyspace(until).await?;
         let (command, answer_of) = command.split();
         let keyspace = self.0.keys.keyspace().name.clone();
-        let request = EtcdRequest { id: self.0.keys.new_id(), keyspace, command, foreign };
         let (host, anchor) = (self.host()?, self.0.keys.anchor());
+        let _admitted = host.cluster.keyspaces.admit_write(&keyspace, &host.cluster.placement, until).await?;
+        let request = EtcdRequest { id: self.0.keys.new_id(), keyspace, command, foreign };
         // Otherwise requests for one keyspace would take the permits of those for all others.
         let check = || host.readiness.check_majority(anchor);
         check()?;

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use quorate_api::error::{Error, Result};
 use quorate_api::etcd::names;
 use quorate_api::etcd::native::{ChangesEtcdKeys, may_touch, stop_before};
+use quorate_api::wire::allowance::Allowance;
 use quorate_api::wire::request::{KeyRequest, KeyResponse, KeyspaceRequest, Page, Scan, ScanMoment};
 use quorate_base::types::bucket_scan::BucketScan;
 use quorate_base::types::keyspace::{Definition, Keyspace, Layout};
@@ -58,6 +59,8 @@ pub(crate) async fn serve(host: &Host, within: KeyspaceRequest, context: Context
             changed.map(KeyResponse::CheckRanges)
         }
         KeyRequest::Write(write) => {
+            let ClusterView { keyspaces, placement, .. } = &host.cluster;
+            let _admitted = keyspaces.admit_write(&keyspace.name, placement, context.until).await?;
             let written = write_keys(host, mapper, write, within.resume, context).await;
             written.map(|(outcome, answered)| KeyResponse::Write(outcome, answered))
         }
@@ -331,7 +334,7 @@ async fn read_buckets(
             let part = match parts.next().await.expect("each span has a read") {
                 Ok(part) => part,
                 // The items read so far are returned, and the next page continues after them.
-                Err(error) if bucket_page.has_items() && !error.is_history_lost() => break 'page false,
+                Err(error) if bucket_page.has_items() && !is_cured_by_rereading(&error) => break 'page false,
                 Err(error) => return Err(error),
             };
             reads.extend(part.reads);
@@ -347,6 +350,11 @@ async fn read_buckets(
     let page =
         bucket_page.end(&scan.range).ok_or_else(|| Error::Internal("no bucket was read".to_owned()))?;
     Ok(Reading { page, reads, is_cut_short })
+}
+
+/// A shorter page would turn a scan of one page into one of several, which depends on the clocks.
+fn is_cured_by_rereading(error: &Error) -> bool {
+    error.is_history_lost() || Allowance::is_exceeded(error)
 }
 
 async fn read_bucket(host: &Host, scan: Scan, cut: Option<&Cut>, context: Context<'_>) -> Result<Reading> {
@@ -366,56 +374,22 @@ fn next_span(keyspace: &Keyspace, walk: &BucketScan<'_>, resume: Option<&Key>) -
     })
 }
 
-/// Sends an administrator's change to placement. Checks first whether a keyspace has keys, which placement
-/// cannot do.
+/// Sends an administrator's change to placement. Checks first whether a new keyspace would have keys, which placement cannot do.
 pub(crate) async fn arrange(host: &Host, arrangement: Arrangement, context: Context<'_>) -> Result<()> {
     let until = context.until;
-    let is_about_keyspaces = match &arrangement {
-        Arrangement::CreateKeyspace(keyspace) => {
-            let definitions = host.cluster.keyspaces.refresh(&host.cluster.placement, until).await?;
-            if keyspace.is_for_etcd() || !is_copied_keyspace(host, &keyspace.name, until).await? {
-                check_creation(host, keyspace, &definitions, context).await?;
-            }
-            true
-        }
-        Arrangement::DeleteKeyspace { name } => {
-            let definitions = host.cluster.keyspaces.refresh(&host.cluster.placement, until).await?;
-            let mut named = definitions.iter().filter(|definition| definition.keyspace.name == *name);
-            let definition = named.next().ok_or_else(|| Error::NoKeyspace { name: name.to_string() })?;
-            let Definition { keyspace, retired } = definition;
-            if keyspace.is_for_etcd() && !keyspace.is_of_tenant() {
-                let reason = "the keyspace etcd cannot be deleted, because etcd clients use it by default";
-                return Err(Error::invalid("delete_keyspace", reason));
-            }
-            let keys = match keyspace.is_for_etcd() {
-                // The leader of the shard removes the rest.
-                true => keyspace.stored_range(&names::records(&KeyRange::ALL)),
-                false => keyspace.range(),
-            };
-            let is_copied = is_copied_keyspace(host, name, until).await?;
-            // A retired keyspace may have been deleted by this very request, whose answer was lost.
-            if !retired && !is_copied && has_keys(host, keys, context).await? {
-                let reason = format!("keyspace {name} contains keys; delete them first");
-                return Err(Error::invalid("delete_keyspace", reason));
-            }
-            true
-        }
-        Arrangement::SetDuty { .. }
-        | Arrangement::SetRule(_)
-        | Arrangement::DeleteRule { .. }
-        | Arrangement::SetSetting { .. }
-        | Arrangement::SetPaused(_)
-        | Arrangement::CancelOperator { .. }
-        | Arrangement::MoveReplica { .. }
-        | Arrangement::MergeShard { .. }
-        | Arrangement::RemoveNode { .. }
-        | Arrangement::ChangeAccess(_) => false,
+    let ClusterView { keyspaces, placement, .. } = &host.cluster;
+    let Arrangement::CreateKeyspace(keyspace) = &arrangement else {
+        return placement.arrange(arrangement, until).await;
     };
-    host.cluster.placement.arrange(arrangement, until).await?;
-    if is_about_keyspaces {
-        // The change is stored. If the refresh fails, the node receives the change within a second.
-        let _ = host.cluster.keyspaces.refresh(&host.cluster.placement, until).await;
+
+    let definitions = keyspaces.refresh(placement, until).await?;
+    if keyspace.is_for_etcd() || !is_copied_keyspace(host, &keyspace.name, until).await? {
+        check_creation(host, keyspace, &definitions, context).await?;
     }
+    placement.arrange(arrangement, until).await?;
+
+    // The change is stored. If the refresh fails, the node receives the change within a second.
+    let _ = keyspaces.refresh(placement, until).await;
     Ok(())
 }
 

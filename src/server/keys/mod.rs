@@ -16,3 +16,4 @@ mod scan_start;
 pub(crate) mod scan_driver;
 pub(crate) mod standby;
 pub(crate) mod keyspace_driver;
+pub(crate) mod keyspace_deletion;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 use quorate_api::error::{Error, Result};
-use quorate_api::standby_record::{Progress, is_write_of_run};
+use quorate_api::standby_record::{Closure, Progress, is_write_of_run};
 use quorate_api::wire::request::{AdminRequest, Get, KeyRequest, KeyspaceRequest, Request};
 use quorate_base::types::keyspace::KeyspaceName;
 use quorate_base::types::overview::Arrangement;
@@ -107,6 +107,9 @@ pub(crate) async fn change_closure(
     change: ClosureChange,
     until: Instant,
 ) -> Result<()> {
+    // A value that no command can read would keep the cluster closed.
+    change.closure.as_deref().map(Closure::decode).transpose()?;
+
     if !cluster.members.all_support(AFTER_0_11_FEATURE_LEVEL) {
         return Err(Error::unavailable("the closure", "not all nodes are upgraded; nothing was changed"));
     }

@@ -1,9 +1,12 @@
 //! Requests between nodes for writes to several shards.
 
+use std::time::Duration;
+
 use quorate::types::transaction::{Attempt, AttemptState, Finish, Protect, Step, StepOutcome};
 use quorate::types::{KeyRange, RequestId, ShardId, Timestamp};
 use quorate::wire::request::{
-    AttemptQuestion, HoldAction, HoldKeys, InternalRequest, InternalResponse, Request, StepRequest,
+    AttemptQuestion, HoldAction, HoldKeys, InternalRequest, InternalResponse, KeyspaceClosure, Request,
+    StepRequest,
 };
 
 const ATTEMPT: Attempt = Attempt { shard: ShardId(5), term: 3, number: 7 };
@@ -17,6 +20,7 @@ pub(super) fn requests() -> Vec<Request> {
         range: KeyRange::of_prefix(b"k"),
     };
     let question = |key: &'static str| AttemptQuestion { attempt: ATTEMPT, first_key: key.into() };
+    let closure = |lasts| KeyspaceClosure { keyspace: "orders".parse().unwrap(), attempt: 7, lasts };
     let requests = [
         InternalRequest::ApplyStep(Box::new(StepRequest { step: Step::Finish(finish), may_wait: true })),
         InternalRequest::ApplyStep(Box::new(StepRequest { step: Step::Protect(protect), may_wait: true })),
@@ -31,6 +35,8 @@ pub(super) fn requests() -> Vec<Request> {
             keys: vec!["k".into()],
             action: HoldAction::DelayWrites(7.try_into().ok()),
         }),
+        InternalRequest::CloseKeyspace(closure(Some(Duration::from_secs(3)))),
+        InternalRequest::CloseKeyspace(closure(None)),
         InternalRequest::Clock,
         InternalRequest::LeaseTimes("etcd".parse().unwrap(), Timestamp(8)),
         InternalRequest::LeaseTimes("etcd".parse().unwrap(), Timestamp(9)),

@@ -13,6 +13,7 @@ mod contention;
 mod etcd_leases;
 mod expiry;
 mod history;
+mod keyspace_deletion;
 mod large_work;
 mod levels;
 mod moving_leaders;

@@ -20,7 +20,6 @@ use quorate_base::types::timeline::Timeline;
 use quorate_base::types::{ClusterId, NodeId, ReplicaId, ShardId, Timestamp};
 
 use crate::error::{Error, Result};
-use crate::standby_record::Closure;
 use crate::wire::convert::access::{
     decode_access_name, decode_access_role, decode_user, encode_access_change,
 };
@@ -28,7 +27,7 @@ use crate::wire::convert::cluster::{decode_member, encode_member, numbered, shar
 use crate::wire::convert::kv::ForCluster;
 use crate::wire::convert::{at_most, check_bound, cluster_bytes, decode_cluster_id, required};
 use crate::wire::proto::v1;
-use crate::wire::request::OverviewQuery;
+use crate::wire::request::{KeyspaceClosure, OverviewQuery};
 
 /// Upper limit for reported numbers of a shard, so that sums over all shards do not overflow.
 const AMOUNT_MAX: u64 = 1 << 44;
@@ -248,9 +247,6 @@ pub fn keyspaces_of(response: v1::ListKeyspacesResponse) -> Result<Vec<Definitio
 }
 
 pub fn closure_change_of(request: v1::ChangeClosureRequest) -> Result<ForCluster<ClosureChange>> {
-    // A value that no command can read would keep the cluster closed.
-    request.closure.as_deref().map(Closure::decode).transpose()?;
-
     let change = ClosureChange { expected_changes: request.expected_changes, closure: request.closure };
     Ok((change, decode_cluster_id(&request.cluster_id)?))
 }
@@ -321,6 +317,22 @@ pub(super) fn decode_definition(sent: v1::Keyspace) -> Result<Definition> {
     Ok(Definition {
         keyspace: keyspace.map_err(|reason| Error::invalid("keyspace", reason))?,
         retired: sent.retired,
+    })
+}
+
+pub fn closure_out(closure: KeyspaceClosure) -> v1::CloseKeyspaceRequest {
+    v1::CloseKeyspaceRequest {
+        keyspace: closure.keyspace.to_string(),
+        attempt: closure.attempt,
+        lasts_ms: closure.lasts.map_or(0, |lasts| u32::try_from(lasts.as_millis()).unwrap_or(u32::MAX)),
+    }
+}
+
+pub fn closure_of(request: v1::CloseKeyspaceRequest) -> Result<KeyspaceClosure> {
+    Ok(KeyspaceClosure {
+        keyspace: decode_keyspace_name(&request.keyspace)?,
+        attempt: request.attempt,
+        lasts: (request.lasts_ms != 0).then(|| Duration::from_millis(request.lasts_ms.into())),
     })
 }
 

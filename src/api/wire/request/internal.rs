@@ -1,5 +1,7 @@
 //! Requests between nodes, except Raft messages, and their responses. Pure.
 
+use std::time::Duration;
+
 use quorate_base::types::access::AccessChange;
 use quorate_base::types::keyspace::KeyspaceName;
 use quorate_base::types::placement::{PlacementAnswer, PlacementCommand, ReportReply};
@@ -61,6 +63,8 @@ requests! {
     has_changed: HasChanged(keys: Vec<Key>, since: Timestamp) -> has_changed: bool;
     /// Delays writes of keys for a read of several shards, or ends that. For the leader of the shard.
     hold_keys: HoldKeys(hold: HoldKeys);
+    /// Closes a keyspace for the writes of the receiving node's clients, or ends that.
+    close_keyspace: CloseKeyspace(closure: KeyspaceClosure);
     /// Returns what the receiving node has, and which of these nodes answer it. For the plan of a recovery.
     survey_node: SurveyNode(probed: Vec<NodeId>) -> survey: Box<NodeSurvey>;
     /// Performs a step of a recovery on the receiving node.
@@ -79,4 +83,14 @@ requests! {
     terms: Terms(routes: Vec<Route>) -> terms: Vec<Option<u64>>;
     /// Like [`InternalRequest::ReadPosition`], for several shards. `None` where the leader cannot answer at once.
     read_positions: ReadPositions(questions: Vec<(GroupId, Confirmation)>) -> positions: Vec<Option<Position>>;
+}
+
+/// Keeps writes out of a keyspace during one attempt to delete it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyspaceClosure {
+    pub keyspace: KeyspaceName,
+    /// A random id.
+    pub attempt: u64,
+    /// The time after which the result of the attempt is final. `None`: it is final now.
+    pub lasts: Option<Duration>,
 }

@@ -2,7 +2,8 @@
 //!
 //! A definition never changes and is retired at most once, so a cached definition may be late but never
 //! wrong. Missing definitions are requested from placement. The definitions are saved next to the log, so
-//! that a node that starts without a placement leader can serve keyspaces.
+//! that a node that starts without a placement leader can serve keyspaces. Writes must not rely on a late
+//! definition, so a deletion first closes the keyspace (`closed_keyspaces.rs`).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,6 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use tracing::{info, warn};
 
 use quorate_api::error::{Error, Result};
+use quorate_api::wire::request::KeyspaceClosure;
 use quorate_base::env::files::Files;
 use quorate_base::types::keyspace::{Definition, Keyspace, KeyspaceName, Layout};
 use quorate_base::types::{GroupId, Key};
@@ -22,6 +24,7 @@ use quorate_base::types::{GroupId, Key};
 use crate::node::members::saved_list;
 use crate::node::members::saved_list::SavedList;
 use crate::node::placement::client::PlacementClient;
+use crate::node::routing::closed_keyspaces::{ClosedKeyspaces, KeyspaceWrite};
 
 const FILE: &str = "keyspaces";
 /// Concurrent requests to placement. Full: further requests wait, and usually find the definitions that
@@ -35,6 +38,7 @@ pub struct Keyspaces {
     known: RwLock<BTreeMap<KeyspaceName, Definition>>,
     /// The hash keyspaces in use by their prefix, which every native write is compared with.
     hashed: RwLock<BTreeMap<Key, Keyspace>>,
+    closed: ClosedKeyspaces,
     saved_list: SavedList,
     asking: Semaphore,
 }
@@ -42,11 +46,13 @@ pub struct Keyspaces {
 impl Keyspaces {
     /// Opens the definitions saved in `directory`. Blocks on the disk.
     pub fn open(files: Arc<dyn Files>, directory: &Path) -> io::Result<Keyspaces> {
+        let closed = ClosedKeyspaces::open(Arc::clone(&files), directory)?;
         let saved_list = SavedList::new(files, directory, FILE);
         let earlier = saved_list.read()?;
         let keyspaces = Keyspaces {
             known: RwLock::default(),
             hashed: RwLock::default(),
+            closed,
             saved_list,
             asking: Semaphore::new(ASKING_MAX),
         };
@@ -93,6 +99,59 @@ impl Keyspaces {
             Some(known) if !known.retired => Ok(known.keyspace),
             Some(_) | None => Err(Error::NoKeyspace { name: name.to_string() }),
         }
+    }
+
+    /// Admits a client's write to a keyspace that was found. The caller keeps the result until the write has ended. Cancel-safe.
+    pub async fn admit_write(
+        &self,
+        name: &KeyspaceName,
+        placement: &PlacementClient,
+        until: Instant,
+    ) -> Result<KeyspaceWrite> {
+        let mut admitted = self.closed.admit(name);
+        if admitted.is_none() {
+            let overdue = self.closed.overdue(name);
+            if !overdue.is_empty() {
+                let until = until.min(Instant::now() + FIND_MAX);
+                // After an error, the keyspace stays closed until the next write.
+                let _ = Box::pin(self.end_closures(name, &overdue, placement, until)).await;
+                admitted = self.closed.admit(name);
+            }
+        }
+
+        // Only now: a closure ends after the deletion is known.
+        if self.is_deleted(name) {
+            return Err(Error::NoKeyspace { name: name.to_string() });
+        }
+        let reason = "a command is trying to delete it; nothing was changed, retry";
+        admitted.ok_or_else(|| Error::unavailable(format!("keyspace {name}"), reason))
+    }
+
+    /// Closes a keyspace for an attempt to delete it, or ends that closure. A dropped call may have done so.
+    pub async fn change_closure(
+        &self,
+        KeyspaceClosure { keyspace, attempt, lasts }: KeyspaceClosure,
+        placement: &PlacementClient,
+        until: Instant,
+    ) -> Result<()> {
+        match lasts {
+            Some(lasts) => self.closed.close(&keyspace, attempt, lasts).await.map_err(not_saved),
+            None => self.end_closures(&keyspace, &[attempt], placement, until).await,
+        }
+    }
+
+    /// Learns whether these attempts have deleted the keyspace, and only then ends their closures.
+    async fn end_closures(
+        &self,
+        name: &KeyspaceName,
+        attempts: &[u64],
+        placement: &PlacementClient,
+        until: Instant,
+    ) -> Result<()> {
+        self.update_all(placement.keyspaces(until).await?);
+        // Another task may have updated the definitions, and not saved them yet.
+        self.saved_list.write(|| self.list()).await.map_err(not_saved)?;
+        self.closed.end(name, attempts).await.map_err(not_saved)
     }
 
     /// Fetches all definitions from placement's leader, stores and returns them. Cancel-safe.
@@ -175,6 +234,10 @@ impl Keyspaces {
         }
         changed
     }
+}
+
+fn not_saved(error: io::Error) -> Error {
+    Error::unavailable("the node", format!("save the keyspaces: {error}"))
 }
 
 fn not_available(name: &KeyspaceName, error: &Error) -> Error {

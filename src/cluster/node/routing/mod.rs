@@ -3,4 +3,5 @@
 pub mod routes;
 pub mod round_trips;
 pub mod router;
+pub mod closed_keyspaces;
 pub mod keyspaces;

@@ -22,7 +22,7 @@ use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::convert::{
-    etcd, history, merges, placement, recovery, transactions, transport as convert,
+    admin, etcd, history, merges, placement, recovery, transactions, transport as convert,
 };
 use quorate_api::wire::proto::v1;
 use quorate_api::wire::proto::v1::append_frame::{Beat, Body, End};
@@ -248,6 +248,14 @@ impl Transport for TransportService {
     ) -> Result<Response<v1::ReadHistoryResponse>, Status> {
         self.serve(request, history::query_of, InternalRequest::history, |part| history::part_out(*part))
             .await
+    }
+
+    async fn close_keyspace(
+        &self,
+        request: Request<v1::CloseKeyspaceRequest>,
+    ) -> Result<Response<v1::CloseKeyspaceResponse>, Status> {
+        let write = |()| v1::CloseKeyspaceResponse {};
+        self.serve(request, admin::closure_of, InternalRequest::close_keyspace, write).await
     }
 
     async fn hold_keys(

@@ -167,8 +167,7 @@ async fn usage(context: &Context) -> Result<BTreeMap<String, KeyspaceUsage>, Fai
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Refused while the keyspace has keys: delete them first, as in the example. Clients of etcd delete
-theirs with `etcdctl del --prefix ''`. Keys that are written during the command may be
-lost.
+theirs with `etcdctl del --prefix ''`. All nodes must be running.
 
 This cannot be undone: the name and the prefix of the keyspace are never used again. Even a backup
 of it can only be restored under another name, with `restore --as`, or into another cluster.

@@ -13,7 +13,8 @@ use tokio::time::{Instant, sleep};
 
 use quorate_api::error::{Advice, Error, Result};
 use quorate_api::wire::request::{
-    AdminRequest, AdminResponse, Audience, Call, Channel, InternalRequest, Request, Response, TypedRequest,
+    AdminRequest, AdminResponse, Audience, Call, Channel, InternalRequest, OverviewQuery, Request, Response,
+    TypedRequest,
 };
 use quorate_base::env::sync::Locked;
 use quorate_base::types::access::{AccessChange, AccessOverview};
@@ -134,6 +135,11 @@ impl PlacementClient {
     /// been recorded.
     pub async fn arrange(&self, arrangement: Arrangement, until: Instant) -> Result<()> {
         self.ask(AdminRequest::arrange(arrangement), until).await
+    }
+
+    /// The overview without shards, from placement's leader.
+    pub async fn overview(&self, until: Instant) -> Result<Box<Overview>> {
+        self.ask(AdminRequest::overview(OverviewQuery::default()), until).await
     }
 
     /// At least the groups that this node may have to wait for at its start, with placement's own one among the shards.
