@@ -355,8 +355,9 @@ async fn serve_admin(host: &Host, request: AdminRequest, context: Context<'_>) -
             Ok(AdminResponse::Arrange)
         }
         AdminRequest::Recover(request) => {
+            let caller = context.subject.user.as_ref();
             let coordinator =
-                Coordinator { here: &host.replicas.survivor, placement: &host.cluster.placement };
+                Coordinator { here: &host.replicas.survivor, placement: &host.cluster.placement, caller };
             Ok(AdminResponse::Recover(Box::new(coordinator.recover(request).boxed().await?)))
         }
         for_placement => {

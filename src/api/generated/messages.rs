@@ -2477,6 +2477,10 @@ pub struct RecoverRequest {
     /// them continue. Default: a node that only the caller reaches counts as lost.
     #[prost(uint64, repeated, tag = "5")]
     pub running: ::prost::alloc::vec::Vec<u64>,
+    /// True: the users of the plan, except the caller, are refused until an administrator resumes them. False: they are kept.
+    /// Default: a plan with users is refused.
+    #[prost(bool, optional, tag = "6")]
+    pub suspend_users: ::core::option::Option<bool>,
 }
 /// The plan of a recovery. After a retry, the part that was left to do.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2499,6 +2503,13 @@ pub struct RecoverResponse {
     /// Whether the cluster is a standby.
     #[prost(bool, tag = "6")]
     pub standby: bool,
+    /// The users that continue with the replica of placement, also `certified`. Some may have been deleted while the survivors were
+    /// down.
+    #[prost(string, repeated, tag = "7")]
+    pub users: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The users that are suspended when the recovery is complete. They have the role `@suspended`.
+    #[prost(string, repeated, tag = "8")]
+    pub suspended_users: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Keys of a shard without a majority that continue with the data of one replica.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -17,7 +17,7 @@ use crate::types::password::StoredPassword;
 /// Longest name of a user or role, in bytes.
 const NAME_BYTES_MAX: usize = 64;
 /// Names with a fixed meaning: node certificates, certificates without a user, and calls without credentials.
-const RESERVED_NAMES: [&str; 3] = ["root", "certified", "anonymous"];
+const RESERVED_NAMES: [&str; 3] = ["root", CERTIFIED, "anonymous"];
 /// The beginning of every token, so that a leaked one is recognized.
 const TOKEN_PREFIX: &str = "qt_";
 /// The length of a token from [`new_token`].
@@ -26,12 +26,21 @@ pub const TOKEN_BYTES: usize = TOKEN_PREFIX.len() + 64;
 pub const RECORDS_MAX: usize = 1_000;
 /// Among the refused names, says that others were removed from them. No user can have a certificate with this name.
 pub const FORGOTTEN: &str = "";
+/// A user with this role is refused until an administrator resumes it. As a role, the mark is part of every copy of the users.
+const SUSPENDED_ROLE: &str = "@suspended";
+/// Stands for all certificates of the CA that belong to no user.
+pub const CERTIFIED: &str = "certified";
 
 /// The name of a user or role: 1 to 64 letters, digits, dots, dashes, underscores and at signs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AccessName(String);
 
 impl AccessName {
+    /// The role that marks suspended users.
+    pub fn suspended_role() -> AccessName {
+        AccessName(SUSPENDED_ROLE.to_owned())
+    }
+
     /// As text.
     pub fn as_str(&self) -> &str {
         &self.0
@@ -188,6 +197,13 @@ pub struct AccessUser {
     /// The number of the table that contained the last change of this user. A change of the user names it, so
     /// that no other change is overwritten. 0 for a user that is not stored yet.
     pub change: u64,
+}
+
+impl AccessUser {
+    /// Whether a recovery has suspended it.
+    pub fn is_suspended(&self) -> bool {
+        self.roles.iter().any(|role| role.as_str() == SUSPENDED_ROLE)
+    }
 }
 
 /// All users and roles.

@@ -15,6 +15,16 @@ pub struct RecoveryRequest {
     pub plan: Option<String>,
     /// Whether ranges without a replica become empty shards.
     pub accept_loss: bool,
+    /// Needed to carry out a plan that lists users.
+    pub users: Option<UsersChoice>,
+}
+
+/// What happens to the users if placement has lost its majority. Some of them may have been deleted while the survivors were down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UsersChoice {
+    Keep,
+    /// All except the caller are refused until an administrator resumes them.
+    Suspend,
 }
 
 /// What a recovery does.
@@ -32,6 +42,10 @@ pub struct RecoveryReport {
     pub undecided_keys: Vec<Key>,
     /// Whether the cluster is a standby.
     pub is_standby: bool,
+    /// The users that continue with the replica of placement, also `certified`.
+    pub users: Vec<String>,
+    /// The users that are suspended when the recovery is complete.
+    pub suspended_users: Vec<String>,
 }
 
 /// Keys of a shard without a majority that continue with the data of one replica.

@@ -189,6 +189,8 @@ impl EtcdApi {
             let address = caller.address.map(|address| address.ip());
             let stored = host.cluster.access.password(user)?;
             let token = self.0.passwords.check(user, address, stored, password).await?;
+            // The user may be suspended.
+            host.cluster.access.subject(&Credentials::Token(TokenHash::of(&token)))?;
             if let Some(stored) = stored.filter(|_| is_short(password)) {
                 host.cluster.access.record_short_password(user, stored);
             }

@@ -58,7 +58,7 @@ pub async fn copy(
     Err(Error::unavailable("the list of users", "another command keeps changing it"))
 }
 
-async fn apply(change: AccessChange, target: &Admin) -> Result<()> {
+pub(crate) async fn apply(change: AccessChange, target: &Admin) -> Result<()> {
     match target.arrange(Arrangement::ChangeAccess(change), None).await {
         // The answer to the first attempt of a deletion may have been lost.
         Err(Error::NotFound { .. }) => Ok(()),

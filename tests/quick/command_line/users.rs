@@ -206,3 +206,21 @@ async fn a_new_user_with_the_limit_of_a_deleted_one_gets_a_warning() {
     let changed = run_all(&cluster, &["user set shop --create --certificate shop"]).await;
     assert!(!changed.err.contains("limit"), "{}", changed.err);
 }
+
+#[tokio::test(start_paused = true)]
+async fn resumed_users_keep_their_other_roles_and_the_last_one_removes_the_mark() {
+    let cluster = Cluster::new();
+    let create = |name| format!("user create {name} --role app --role @suspended --token");
+    run_all(
+        &cluster,
+        &["role set app", "role set @suspended", &create("ann"), &create("bob"), "user resume ann"],
+    )
+    .await;
+    let table = || cluster.state().access.1.clone();
+    assert!(table().users[0].roles == [name("app")] && table().users[1].is_suspended());
+
+    let missing = run_command(&cluster, &["user", "resume", "bob", "eve"]).await;
+    assert!(missing.code == 4 && table().users[1].is_suspended(), "{}", missing.err);
+    run_all(&cluster, &["user resume ann bob", "user resume ann bob"]).await;
+    assert!(!table().users[1].is_suspended() && table().roles.len() == 1);
+}

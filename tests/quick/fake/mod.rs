@@ -19,7 +19,7 @@ use futures::stream::{BoxStream, StreamExt};
 pub(crate) use placement::Placement;
 use quorate::env::clock::Clock;
 use quorate::error::{Error, Result};
-use quorate::types::access::{AccessOverview, AccessTable};
+use quorate::types::access::{AccessCopy, AccessOverview, AccessTable};
 use quorate::types::key::Anchor;
 use quorate::types::keyspace::Definition;
 use quorate::types::limits::KeyspaceUsage;
@@ -514,6 +514,11 @@ impl State {
                 let (number, table) = self.access.clone();
                 let overview = AccessOverview { number, table, pending: Vec::new() };
                 Ok(Response::Admin(AdminResponse::ListAccess(Box::new(overview))))
+            }
+            // Until the first change of users, it stands for a cluster without TLS.
+            Request::Admin(AdminRequest::CopyAccess) if self.access.0 > 0 => {
+                let copy = AccessCopy::new(self.access.1.clone(), None, true);
+                Ok(Response::Admin(AdminResponse::CopyAccess(Box::new(copy))))
             }
             Request::Keyspace(within) => {
                 let request = self.stored(&within)?;

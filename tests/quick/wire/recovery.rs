@@ -1,6 +1,6 @@
 //! The requests of a recovery.
 
-use quorate::types::recovery::{RecoveredShard, RecoveryReport, RecoveryRequest};
+use quorate::types::recovery::{RecoveredShard, RecoveryReport, RecoveryRequest, UsersChoice};
 use quorate::types::{KeyRange, NodeId, Position, ReplicaId, ShardId, Timestamp};
 use quorate::wire::request::{
     AdminRequest, InternalRequest, NodeSurvey, Recover, RecoveryRun, RecoveryStep, ReplicaChange, Request,
@@ -11,11 +11,16 @@ pub(super) fn requests() -> Vec<Request> {
 }
 
 fn of_administrators() -> Vec<Request> {
-    let request = |plan| RecoveryRequest { lost: vec!["n2".into(), "n3".into()], plan, accept_loss: true };
-    [None, Some("17".into())]
-        .map(|plan| {
+    let request = |plan, users| RecoveryRequest {
+        lost: vec!["n2".into(), "n3".into()],
+        plan,
+        accept_loss: true,
+        users,
+    };
+    [(None, None), (None, Some(UsersChoice::Keep)), (Some("17".into()), Some(UsersChoice::Suspend))]
+        .map(|(plan, users)| {
             Request::Admin(AdminRequest::Recover(Recover {
-                request: request(plan),
+                request: request(plan, users),
                 running: vec![NodeId(1)],
             }))
         })
@@ -47,6 +52,8 @@ pub(super) fn report(Recover { request, .. }: Recover) -> Box<RecoveryReport> {
         lost_ranges: vec![KeyRange::ALL],
         undecided_keys: vec!["k".into()],
         is_standby: true,
+        users: vec!["ann".into(), "bob".into()],
+        suspended_users: vec!["bob".into()],
     })
 }
 

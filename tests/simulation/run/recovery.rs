@@ -151,7 +151,7 @@ impl Run {
         randomness: &mut Seeded,
     ) -> Option<(RecoveryReport, Timestamp)> {
         let lost_names = lost.iter().map(NodeId::to_string).collect();
-        let mut request = RecoveryRequest { lost: lost_names, plan: None, accept_loss: true };
+        let mut request = RecoveryRequest { lost: lost_names, plan: None, accept_loss: true, users: None };
         let (mut confirmed, mut interruptions) = (None, randomness.below(3));
         for _ in 0..ATTEMPTS_MAX {
             let answer = self.request(&request, through, randomness);

@@ -22,6 +22,7 @@ mod promises;
 mod ranges;
 mod read_replicas;
 mod readers;
+mod recovered_users;
 mod restored_disks;
 mod rush;
 mod scans;

@@ -5,7 +5,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use quorate_base::codec::value;
-use quorate_base::types::recovery::{RecoveredShard, RecoveryReport, RecoveryRequest};
+use quorate_base::types::recovery::{RecoveredShard, RecoveryReport, RecoveryRequest, UsersChoice};
 use quorate_base::types::{ClusterId, NodeId, Position, ReplicaId, ShardId, Timestamp};
 
 use crate::error::{Error, Result};
@@ -25,16 +25,18 @@ pub fn request_out(Recover { request, running }: Recover, cluster: Option<Cluste
         lost: request.lost,
         plan: request.plan.unwrap_or_default(),
         accept_loss: request.accept_loss,
+        suspend_users: request.users.map(|choice| choice == UsersChoice::Suspend),
         running: running.into_iter().map(|node| node.0).collect(),
     }
 }
 
 pub fn request_of(request: v1::RecoverRequest) -> Result<ForCluster<Recover>> {
-    let v1::RecoverRequest { cluster_id, lost, plan, accept_loss, running } = request;
+    let v1::RecoverRequest { cluster_id, lost, plan, accept_loss, running, suspend_users } = request;
     at_most("running", "nodes", running.len(), LOST_MAX)?;
     at_most("lost", "nodes", lost.len(), LOST_MAX)?;
     let plan = (!plan.is_empty()).then_some(plan);
-    let request = RecoveryRequest { lost, plan, accept_loss };
+    let users = suspend_users.map(|suspends| if suspends { UsersChoice::Suspend } else { UsersChoice::Keep });
+    let request = RecoveryRequest { lost, plan, accept_loss, users };
     Ok((
         Recover { request, running: running.into_iter().map(NodeId).collect() },
         decode_cluster_id(&cluster_id)?,
@@ -56,6 +58,8 @@ pub fn report_out(report: RecoveryReport) -> v1::RecoverResponse {
         lost_ranges: report.lost_ranges.into_iter().map(encode_range).collect(),
         undecided_keys: report.undecided_keys,
         standby: report.is_standby,
+        users: report.users,
+        suspended_users: report.suspended_users,
     }
 }
 
@@ -77,6 +81,8 @@ pub fn report_of(response: v1::RecoverResponse) -> Result<RecoveryReport> {
         lost_ranges: lost_ranges.collect::<Result<_>>()?,
         undecided_keys: response.undecided_keys,
         is_standby: response.standby,
+        users: response.users,
+        suspended_users: response.suspended_users,
     })
 }
 

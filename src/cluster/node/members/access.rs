@@ -245,6 +245,7 @@ impl Access {
 /// The table, arranged for searching.
 struct Known {
     users: Vec<Arc<Subject>>,
+    suspended: HashSet<usize>,
     /// Index in `users` by token.
     tokens: HashMap<TokenHash, (AccessToken, usize)>,
     token_ends: TokenEnds,
@@ -261,6 +262,7 @@ impl Known {
     fn of(table: AccessTable, keeps_certified: bool, token_ends: TokenEnds) -> Known {
         let mut known = Known {
             users: Vec::new(),
+            suspended: HashSet::new(),
             tokens: HashMap::new(),
             token_ends,
             passwords: HashMap::new(),
@@ -275,6 +277,9 @@ impl Known {
             let rights = Rights::of(roles.iter().copied());
             known.users.push(Subject::of(user.name.as_str(), Some(user.name.clone()), rights));
             known.tokens.extend(user.tokens.iter().map(|token| (token.hash, (*token, at))));
+            if user.is_suspended() {
+                known.suspended.insert(at);
+            }
             if let Some(password) = &user.password {
                 let token = AccessToken { hash: password.token_hash(), expires_ms: None };
                 known.tokens.insert(token.hash, (token, at));
@@ -298,9 +303,20 @@ impl Known {
         }
     }
 
+    fn admitted(&self, user: usize) -> Result<Arc<Subject>, String> {
+        let subject = &self.users[user];
+        if self.suspended.contains(&user) {
+            let name = &subject.name;
+            return Err(format!(
+                "user {name} is suspended since a recovery; an administrator can run `quorate user resume {name}`"
+            ));
+        }
+        Ok(Arc::clone(subject))
+    }
+
     fn of_token(&self, hash: &TokenHash, now_ms: u64) -> Result<Arc<Subject>, String> {
         match self.tokens.get(hash) {
-            Some((token, user)) if token.is_valid(now_ms) => Ok(self.users[*user].clone()),
+            Some((token, user)) if token.is_valid(now_ms) => self.admitted(*user),
             Some((_, user)) => {
                 let user = &self.users[*user].name;
                 Err(format!("the token has expired; create another one with `quorate user token {user}`"))
@@ -317,7 +333,7 @@ impl Known {
             (Some((name, _)), _) if name.starts_with(EXTERNAL_PREFIX) => {
                 Err(format!("certificate {name} has the name of an external one, but is of the cluster's CA"))
             }
-            (Some((_, Some(user))), _) => Ok(self.users[*user].clone()),
+            (Some((_, Some(user))), _) => self.admitted(*user),
             (Some((name, None)), _) => {
                 Err(format!("certificate {name} was removed from its user, or the user was deleted"))
             }
@@ -358,7 +374,7 @@ impl Known {
             .iter()
             .find_map(|name| Some((name, self.certificates.get(&format!("{EXTERNAL_PREFIX}{name}"))?)));
         match found {
-            Some((_, Some(user))) => Ok(self.users[*user].clone()),
+            Some((_, Some(user))) => self.admitted(*user),
             Some((name, None)) => {
                 Err(format!("external certificate {name} was removed from its user, or the user was deleted"))
             }

@@ -12,9 +12,11 @@ use quorate_api::wire::request::{
     Call, Fence, InternalRequest, NodeSurvey, Recover, RecoveryRun, RecoveryStep, ReplicaChange, Takeover,
 };
 use quorate_base::env::rng::Randomness;
+use quorate_base::types::access::{AccessName, AccessOverview, StoredAccess};
 use quorate_base::types::node::Member;
 use quorate_base::types::placement::PlacementCommand;
-use quorate_base::types::recovery::{RECOVERY_SETTING, RecoveryReport};
+use quorate_base::types::recovery::{RECOVERY_SETTING, RecoveryReport, UsersChoice};
+use quorate_base::types::report::AFTER_0_11_FEATURE_LEVEL;
 use quorate_base::types::{NodeId, ReplicaId, RequestId};
 
 use crate::node::members::introductions::ALL_INTRODUCED;
@@ -23,6 +25,7 @@ use crate::node::recovery::census::{Census, Surveyor, survey};
 use crate::node::recovery::plan::Plan;
 use crate::node::recovery::surveys::Surveys;
 use crate::node::recovery::survivor::SurvivorHandle;
+use crate::node::recovery::users;
 
 /// How long a survivor or placement may take for one request.
 const STEP_MAX: Duration = Duration::from_secs(60);
@@ -34,11 +37,15 @@ const SETTLING_MAX: Duration = Duration::from_secs(40);
 const TAKEOVERS_MAX: usize = 64;
 /// Plans that one run carries out. The second one is usually empty.
 const ROUNDS_MAX: usize = 5;
+/// The pause between two questions whether the survivors use the suspension of users.
+const CONFIRMATION_PAUSE: Duration = Duration::from_millis(50);
 
 /// Plans and carries out recoveries.
 pub struct Coordinator<'a> {
     pub here: &'a SurvivorHandle,
     pub placement: &'a PlacementClient,
+    /// The user that has sent the request; `None` for the certificate of a node.
+    pub caller: Option<&'a AccessName>,
 }
 
 /// A recovery that the administrator has confirmed.
@@ -46,6 +53,7 @@ struct Confirmed {
     fence: Fence,
     survivors: Vec<NodeId>,
     accept_loss: bool,
+    users: Option<UsersChoice>,
 }
 
 impl Coordinator<'_> {
@@ -77,13 +85,44 @@ impl Coordinator<'_> {
             ));
         }
         check_loss(&plan, request.accept_loss)?;
+        self.continued_access(&plan, &surveys, request.users)?;
+
+        let fence = next_fence(&surveys, &id, lost);
         let confirmed =
-            Confirmed { fence: next_fence(&surveys, &id, lost), survivors, accept_loss: request.accept_loss };
-        self.run(&confirmed).await.map_err(|error| Error::Unknown {
+            Confirmed { fence, survivors, accept_loss: request.accept_loss, users: request.users };
+        let suspended_users = self.run(&confirmed).await.map_err(|error| Error::Unknown {
             request: RequestId::default(),
             reason: error.to_string().replace("; nothing was changed", ""),
         })?;
-        Ok(plan.report(id, &surveys))
+        Ok(RecoveryReport { suspended_users, ..plan.report(id, &surveys) })
+    }
+
+    /// The users and roles with which placement continues. Fails if the administrator's choice is missing or impossible.
+    fn continued_access(
+        &self,
+        plan: &Plan,
+        surveys: &Surveys,
+        choice: Option<UsersChoice>,
+    ) -> Result<StoredAccess> {
+        if plan.users(surveys).is_empty() {
+            return Ok(surveys.access());
+        }
+
+        let reason = match choice {
+            Some(UsersChoice::Keep) => return Ok(surveys.access()),
+            Some(UsersChoice::Suspend) if self.here.parts.members.all_support(AFTER_0_11_FEATURE_LEVEL) => {
+                return users::with_suspension(&surveys.access(), self.caller);
+            }
+            Some(UsersChoice::Suspend) => {
+                "users cannot be suspended, since the upgrade of the cluster had not ended; use --keep-users, and then \
+                 delete those that must not return"
+            }
+            None => {
+                "a user that was deleted while the survivors were down would return; check the users in the plan, and \
+                 add --keep-users or --suspend-users"
+            }
+        };
+        Err(Error::invalid("suspend_users", reason))
     }
 
     /// The plan that two surveys in a row have given. One alone can miss a shard that is just being split off or merged.
@@ -112,17 +151,18 @@ impl Coordinator<'_> {
         }
     }
 
-    /// Only a plan that is made after the fence includes all steps of earlier runs.
-    async fn run(&self, confirmed: &Confirmed) -> Result<()> {
+    /// Only a plan that is made after the fence includes all steps of earlier runs. Returns the suspended users.
+    async fn run(&self, confirmed: &Confirmed) -> Result<Vec<String>> {
         let fence = |node: &NodeId| self.step(*node, RecoveryStep::Fence(confirmed.fence.clone()));
         try_join_all(confirmed.survivors.iter().map(fence)).await?;
         for _ in 0..ROUNDS_MAX {
             let (surveys, plan) = self.settled_plan(&confirmed.survivors).await?;
             check_loss(&plan, confirmed.accept_loss)?;
             self.recover_placement(confirmed, &surveys, &plan).await?;
+            let suspended_users = self.wait_for_users().await?;
             if plan.is_empty() {
                 info!(plan = confirmed.fence.plan, "recovery complete");
-                return Ok(());
+                return Ok(suspended_users);
             }
             self.recover_shards(confirmed, &surveys, &plan).await?;
         }
@@ -131,13 +171,29 @@ impl Coordinator<'_> {
 
     async fn recover_placement(&self, confirmed: &Confirmed, surveys: &Surveys, plan: &Plan) -> Result<()> {
         if let Some(found) = &plan.placement {
-            let takeover = Box::new(surveys.for_placement(found.replica, plan.intact.clone()));
+            let mut takeover = Box::new(surveys.for_placement(found.replica, plan.intact.clone()));
+            takeover.access = self.continued_access(plan, surveys, confirmed.users)?;
             self.change(confirmed, found.replica.node, ReplicaChange::Placement(takeover)).await?;
         }
         for lost in &confirmed.fence.lost {
             self.propose(PlacementCommand::RecordMember(Member::removed(lost.id, lost.incarnation))).await?;
         }
         Ok(())
+    }
+
+    /// Waits until all survivors use placement's users, so that no suspended one reaches a recovered shard. Returns those.
+    async fn wait_for_users(&self) -> Result<Vec<String>> {
+        let until = Instant::now() + STEP_MAX;
+        loop {
+            let AccessOverview { table, pending, .. } = *self.placement.access(until).await?;
+            let Some(node) = pending.first().filter(|_| table.has_had_users()) else {
+                return Ok(users::suspended_names(&table));
+            };
+            if Instant::now() >= until {
+                return Err(Error::unavailable(node, "it has not confirmed the users"));
+            }
+            sleep(CONFIRMATION_PAUSE).await;
+        }
     }
 
     async fn recover_shards(&self, confirmed: &Confirmed, surveys: &Surveys, plan: &Plan) -> Result<()> {

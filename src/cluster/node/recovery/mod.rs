@@ -23,6 +23,7 @@
 //! | `surveys.rs` | the answers of all survivors, and which nodes are lost (pure) |
 //! | `census.rs` | asks all members, to find the survivors and the lost nodes |
 //! | `majority.rs` | which groups can still elect a leader (pure) |
+//! | `users.rs` | which users continue, and their suspension (pure) |
 //! | `plan.rs` | which replica continues with which keys (pure) |
 //! | `survivor.rs` | answers the coordinator on each node |
 //! | `coordinator.rs` | runs the steps |
@@ -30,6 +31,7 @@
 mod surveys;
 mod census;
 mod majority;
+mod users;
 mod plan;
 mod survivor;
 mod coordinator;

@@ -18,6 +18,7 @@ use quorate_base::types::{Key, KeyRange, NodeId, ReplicaId, ShardId};
 
 use crate::node::recovery::majority::intact_groups;
 use crate::node::recovery::surveys::Surveys;
+use crate::node::recovery::users;
 
 /// Keys of undecided writes that a report lists.
 const UNDECIDED_KEYS_MAX: usize = 100;
@@ -194,7 +195,14 @@ impl Plan {
             lost_ranges: self.lost_ranges.clone(),
             undecided_keys: self.undecided_keys(surveys),
             is_standby: surveys.0.values().any(|survey| survey.is_standby),
+            users: self.users(surveys),
+            suspended_users: Vec::new(),
         }
+    }
+
+    /// The users that may be outdated. None are if placement has a majority.
+    pub(super) fn users(&self, surveys: &Surveys) -> Vec<String> {
+        if self.placement.is_some() { users::names(&surveys.access()) } else { Vec::new() }
     }
 
     fn undecided_keys(&self, surveys: &Surveys) -> Vec<Key> {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{Fence, NodeSurvey, PlacementTakeover, SurveyedReplica};
 use quorate_base::injected::is_injected;
+use quorate_base::types::access::StoredAccess;
 use quorate_base::types::keyspace::{Definition, Keyspace};
 use quorate_base::types::node::Member;
 use quorate_base::types::shard::{Replica, ShardDescriptor};
@@ -131,15 +132,20 @@ impl Surveys {
         existing.map(|known| known.keyspace).filter(Keyspace::is_for_etcd).collect()
     }
 
+    /// The newest users and roles.
+    pub(super) fn access(&self) -> StoredAccess {
+        let access = self.0.values().map(|survey| &survey.access).max_by_key(|access| access.number);
+        access.cloned().unwrap_or_default()
+    }
+
     /// What this replica of placement needs to continue. `shards` are those with a majority.
     pub(super) fn for_placement(&self, source: Replica, shards: Vec<ShardDescriptor>) -> PlacementTakeover {
-        let access = self.0.values().map(|survey| &survey.access).max_by_key(|access| access.number);
         PlacementTakeover {
             source,
             members: self.members().into_values().collect(),
             shards,
             keyspaces: self.keyspaces(),
-            access: access.cloned().unwrap_or_default(),
+            access: self.access(),
             highest_id: self.highest_id(),
         }
     }

@@ -207,13 +207,16 @@ impl Survivor {
         let SurvivorParts { registry, wal, members, keyspaces, access, standby, .. } = &*self.parts;
         let access = Arc::clone(access);
         let access = offload(move || access.saved()).await;
-        let access = access.map_err(|error| self.failed("read the users", &error))?;
+        let mut access = access.map_err(|error| self.failed("read the users", &error))?;
         let fence = self.fence().await?;
         let mut members = members.with_removed();
         if let Some(placement) = registry.placement() {
             let state = placement.state();
             let unknown = state.members().filter(|member| members.iter().all(|known| known.id != member.id));
             members.extend(unknown.cloned().collect::<Vec<_>>());
+            if state.access().number > access.number {
+                access = state.access().clone();
+            }
         }
         // Before the replicas: if one was absorbed, the survey must show the shard that has its keys.
         let removed =

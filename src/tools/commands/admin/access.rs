@@ -13,6 +13,7 @@ use quorate_client::Admin;
 use crate::commands::admin::nodes::Nodes;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
+use crate::user_copy;
 
 /// How long a command waits for the nodes. They report every second.
 const CONFIRMED_MAX: Duration = Duration::from_secs(5);
@@ -32,6 +33,22 @@ pub(crate) fn needs(level: Level) -> impl Fn(Error) -> Error {
 /// Makes a change and waits until all nodes use it. Names the nodes that have not confirmed it.
 pub(crate) async fn change(change: AccessChange, admin: &Admin, context: &Context) -> Result<(), Failure> {
     admin.arrange(Arrangement::ChangeAccess(change), None).await?;
+    wait_for_nodes(admin, context).await
+}
+
+/// The same for several changes, one after the other. A deletion succeeds also if its user or role is gone by now.
+pub(crate) async fn change_all(
+    changes: Vec<AccessChange>,
+    admin: &Admin,
+    context: &Context,
+) -> Result<(), Failure> {
+    for change in changes {
+        user_copy::driver::apply(change, admin).await?;
+    }
+    wait_for_nodes(admin, context).await
+}
+
+async fn wait_for_nodes(admin: &Admin, context: &Context) -> Result<(), Failure> {
     let end = Instant::now() + CONFIRMED_MAX;
     loop {
         let overview = admin.access(None).await;

@@ -9,8 +9,9 @@ use tokio::time::{Instant, sleep};
 
 use quorate_api::error::{Advice, Effect, Error};
 use quorate_api::wire::request::OverviewQuery;
+use quorate_base::types::access::CERTIFIED;
 use quorate_base::types::keyspace::outside_etcd;
-use quorate_base::types::recovery::{RecoveredShard, RecoveryReport, RecoveryRequest};
+use quorate_base::types::recovery::{RecoveredShard, RecoveryReport, RecoveryRequest, UsersChoice};
 use quorate_base::types::rule::{Labels, Rule};
 use quorate_base::types::{KeyRange, NodeId, Timestamp};
 use quorate_client::Admin;
@@ -54,10 +55,21 @@ pub struct RecoverArgs {
     /// Create empty shards for keys of which no replica is left
     #[arg(long)]
     accept_loss: bool,
+    /// Keep the users that the plan lists, although some may have been deleted while the survivors were down
+    #[arg(long, conflicts_with = "suspend_users")]
+    keep_users: bool,
+    /// Refuse these users, except your own, until `quorate user resume`
+    #[arg(long)]
+    suspend_users: bool,
 }
 
 pub async fn run(args: RecoverArgs, context: &Context) -> Result<(), Failure> {
-    let request = RecoveryRequest { lost: args.lost, plan: args.plan, accept_loss: args.accept_loss };
+    let users = if args.suspend_users {
+        Some(UsersChoice::Suspend)
+    } else {
+        args.keep_users.then_some(UsersChoice::Keep)
+    };
+    let request = RecoveryRequest { lost: args.lost, plan: args.plan, accept_loss: args.accept_loss, users };
     let admin = context.admin()?;
     let mut endpoints = introduced_endpoints(&admin, context).await?;
     for warning in endpoints.ambiguities(&request) {
@@ -74,6 +86,7 @@ pub async fn run(args: RecoverArgs, context: &Context) -> Result<(), Failure> {
     let mut object = object(&report, request.plan.is_some());
     if request.plan.is_some() {
         lines.extend(next_steps(&report));
+        lines.extend(suspension(&request, &report, context));
         lines.extend(rule_warnings(context).await);
     } else {
         let requirement = endpoints.requirement(&request);
@@ -216,7 +229,15 @@ fn shard_line(recovered: &RecoveredShard) -> String {
 fn warnings(report: &RecoveryReport) -> Vec<String> {
     let mut lines = Vec::new();
     if report.placement.is_some() {
-        lines.push("The last changes of users, roles, keyspaces, rules and settings can be missing: a deleted user can return.".to_owned());
+        lines.push(
+            "The last changes of users, roles, keyspaces, rules and settings can be missing.".to_owned(),
+        );
+    }
+    if !report.users.is_empty() {
+        lines.push(format!(
+            "These users continue, even if they were deleted while the survivors were down: {}",
+            report.users.join(", ")
+        ));
     }
     if let Some(whole) = report.whole_up_to() {
         lines.push(
@@ -246,7 +267,37 @@ fn confirmation(request: &RecoveryRequest, report: &RecoveryReport, context: &Co
     let command =
         context.command("recover", &[("lost", request.lost.join(",")), ("plan", report.plan.clone())]);
     let accept_loss = if report.lost_ranges.is_empty() { "" } else { " --accept-loss" };
-    format!("Nothing was changed. Destroy the lost nodes first. Then run: {command}{accept_loss}")
+    let (choice, users) = match request.users {
+        _ if report.users.is_empty() => ("", ""),
+        Some(UsersChoice::Keep) => ("", " --keep-users"),
+        Some(UsersChoice::Suspend) => ("", " --suspend-users"),
+        None => (
+            "Add --keep-users to the command below, or --suspend-users to refuse all users but your own until you resume them.\n",
+            "",
+        ),
+    };
+    format!(
+        "{choice}Nothing was changed. Destroy the lost nodes first. Then run: {command}{accept_loss}{users}"
+    )
+}
+
+/// Says how to resume users. An earlier run may have decided about them.
+fn suspension(request: &RecoveryRequest, report: &RecoveryReport, context: &Context) -> Option<String> {
+    let is_wanted = request.users == Some(UsersChoice::Suspend);
+    let mut names = report.suspended_users.clone();
+    if is_wanted && report.users.iter().any(|name| name == CERTIFIED) {
+        names.push(CERTIFIED.to_owned());
+    }
+
+    if !names.is_empty() {
+        let command = context.command("user resume", &[]);
+        Some(format!(
+            "- Users are suspended. Delete those that must not return, and resume the others: {command} {}",
+            names.join(" ")
+        ))
+    } else {
+        is_wanted.then(|| "- No user is suspended. Check them with `quorate user list`.".to_owned())
+    }
 }
 
 fn next_steps(report: &RecoveryReport) -> Vec<String> {
@@ -281,6 +332,8 @@ fn object(report: &RecoveryReport, is_recovered: bool) -> Json {
         "plan": report.plan,
         "recovered": is_recovered,
         "placement": report.placement,
+        "users": report.users,
+        "suspended_users": report.suspended_users,
         "shards": shards.collect::<Vec<_>>(),
         "lost_ranges": report.lost_ranges.iter().map(range).collect::<Vec<_>>(),
         "whole_up_to": report.whole_up_to().map(text::timestamp),

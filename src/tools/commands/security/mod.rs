@@ -3,4 +3,5 @@
 pub mod role;
 pub mod user;
 pub mod cert;
+pub mod many_users;
 mod short_passwords;

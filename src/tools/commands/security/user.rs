@@ -9,7 +9,8 @@ use serde_json::{Map, Value as Json, json};
 use quorate_base::env::clock::Clock;
 use quorate_base::env::rng::Randomness;
 use quorate_base::types::access::{
-    AccessChange, AccessName, AccessTable, AccessToken, AccessUser, Level, TokenHash, is_token, new_token,
+    AccessChange, AccessName, AccessTable, AccessToken, AccessUser, CERTIFIED, Level, TokenHash, is_token,
+    new_token,
 };
 use quorate_base::types::caller::EXTERNAL_PREFIX;
 use quorate_base::types::duration;
@@ -21,12 +22,10 @@ use crate::commands::admin::limit;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::{EXIT_NOT_FOUND, Failure};
 use crate::commands::common::render::{NONE, table};
-use crate::commands::security::short_passwords;
+use crate::commands::security::{many_users, short_passwords};
 
 /// Longer than any password. The first line of another file is refused.
 const PASSWORD_BYTES_MAX: usize = 1_024;
-/// Stands for all certificates of the CA that belong to no user.
-const CERTIFIED: &str = "certified";
 
 #[derive(Debug, Subcommand)]
 pub enum UserCommand {
@@ -46,6 +45,8 @@ pub enum UserCommand {
     List(ListArgs),
     /// Delete a user
     Delete(DeleteArgs),
+    /// Admit users again that a recovery has suspended
+    Resume(many_users::ResumeArgs),
 }
 
 pub async fn run(command: UserCommand, context: &Context) -> Result<(), Failure> {
@@ -58,6 +59,7 @@ pub async fn run(command: UserCommand, context: &Context) -> Result<(), Failure>
         UserCommand::Limit(args) => limit::user(args, context).await,
         UserCommand::List(ListArgs {}) => list(context).await,
         UserCommand::Delete(args) => delete(args, context).await,
+        UserCommand::Resume(args) => many_users::resume(args, context).await,
     }
 }
 

@@ -299,34 +299,40 @@ class ReadChangesResponse(_message.Message):
     def __init__(self, versions: _Optional[_Iterable[_Union[_kv_pb2.KeyVersion, _Mapping]]] = ..., resume: _Optional[_Union[_kv_pb2.KeyRange, _Mapping]] = ..., resume_below: _Optional[int] = ...) -> None: ...
 
 class RecoverRequest(_message.Message):
-    __slots__ = ("cluster_id", "lost", "plan", "accept_loss", "running")
+    __slots__ = ("cluster_id", "lost", "plan", "accept_loss", "running", "suspend_users")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     PLAN_FIELD_NUMBER: _ClassVar[int]
     ACCEPT_LOSS_FIELD_NUMBER: _ClassVar[int]
     RUNNING_FIELD_NUMBER: _ClassVar[int]
+    SUSPEND_USERS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: bytes
     lost: _containers.RepeatedScalarFieldContainer[str]
     plan: str
     accept_loss: bool
     running: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, cluster_id: _Optional[bytes] = ..., lost: _Optional[_Iterable[str]] = ..., plan: _Optional[str] = ..., accept_loss: bool = ..., running: _Optional[_Iterable[int]] = ...) -> None: ...
+    suspend_users: bool
+    def __init__(self, cluster_id: _Optional[bytes] = ..., lost: _Optional[_Iterable[str]] = ..., plan: _Optional[str] = ..., accept_loss: bool = ..., running: _Optional[_Iterable[int]] = ..., suspend_users: bool = ...) -> None: ...
 
 class RecoverResponse(_message.Message):
-    __slots__ = ("plan", "placement", "shards", "lost_ranges", "undecided_keys", "standby")
+    __slots__ = ("plan", "placement", "shards", "lost_ranges", "undecided_keys", "standby", "users", "suspended_users")
     PLAN_FIELD_NUMBER: _ClassVar[int]
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     LOST_RANGES_FIELD_NUMBER: _ClassVar[int]
     UNDECIDED_KEYS_FIELD_NUMBER: _ClassVar[int]
     STANDBY_FIELD_NUMBER: _ClassVar[int]
+    USERS_FIELD_NUMBER: _ClassVar[int]
+    SUSPENDED_USERS_FIELD_NUMBER: _ClassVar[int]
     plan: str
     placement: str
     shards: _containers.RepeatedCompositeFieldContainer[RecoveredShard]
     lost_ranges: _containers.RepeatedCompositeFieldContainer[_kv_pb2.KeyRange]
     undecided_keys: _containers.RepeatedScalarFieldContainer[bytes]
     standby: bool
-    def __init__(self, plan: _Optional[str] = ..., placement: _Optional[str] = ..., shards: _Optional[_Iterable[_Union[RecoveredShard, _Mapping]]] = ..., lost_ranges: _Optional[_Iterable[_Union[_kv_pb2.KeyRange, _Mapping]]] = ..., undecided_keys: _Optional[_Iterable[bytes]] = ..., standby: bool = ...) -> None: ...
+    users: _containers.RepeatedScalarFieldContainer[str]
+    suspended_users: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, plan: _Optional[str] = ..., placement: _Optional[str] = ..., shards: _Optional[_Iterable[_Union[RecoveredShard, _Mapping]]] = ..., lost_ranges: _Optional[_Iterable[_Union[_kv_pb2.KeyRange, _Mapping]]] = ..., undecided_keys: _Optional[_Iterable[bytes]] = ..., standby: bool = ..., users: _Optional[_Iterable[str]] = ..., suspended_users: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RecoveredShard(_message.Message):
     __slots__ = ("shard", "range", "node", "complete_up_to", "last_contact")
