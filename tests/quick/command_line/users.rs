@@ -224,3 +224,16 @@ async fn resumed_users_keep_their_other_roles_and_the_last_one_removes_the_mark(
     run_all(&cluster, &["user resume ann bob", "user resume ann bob"]).await;
     assert!(!table().users[1].is_suspended() && table().roles.len() == 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn prune_deletes_only_marked_users_that_are_not_kept() {
+    let cluster = Cluster::new();
+    let marked = |name| format!("user create {name} --role mark --certificate {name}");
+    let prune = "user prune --role mark --keep kept";
+    let commands = ["role set mark", &marked("kept"), &marked("removed"), "user create own --token", prune];
+    assert_eq!(run_all(&cluster, &commands).await.out(), "deleted removed\n");
+
+    let table = cluster.state().access.1.clone();
+    assert_eq!(table.users.iter().map(|user| user.name.as_str()).collect::<Vec<_>>(), ["kept", "own"]);
+    assert_eq!(table.refused_certificates, ["removed"]);
+}

@@ -54,6 +54,36 @@ pub(super) async fn resume(ResumeArgs { names }: ResumeArgs, context: &Context) 
     context.print_result(json!({ "names": names }), &format!("resumed {}", names.join(", ")))
 }
 
+#[derive(Debug, Args)]
+#[command(after_help = "\
+For tools that create users from a list, such as the Helm chart. The tool gives each of its users one further
+role without rights, and so finds those that the list no longer has.
+
+Example:
+  quorate user prune --role from-git --keep orders --keep reports")]
+pub struct PruneArgs {
+    /// The role that marks the users
+    #[arg(long, value_name = "NAME")]
+    role: AccessName,
+    /// A user that stays; can be repeated
+    #[arg(long, value_name = "NAME")]
+    keep: Vec<AccessName>,
+}
+
+pub(super) async fn prune(PruneArgs { role, keep }: PruneArgs, context: &Context) -> Result<(), Failure> {
+    let admin = context.admin()?;
+    let mut users = whole_table(&admin).await?.users;
+    users.retain(|user| user.roles.contains(&role) && !keep.contains(&user.name));
+
+    let deletions = users.iter().map(|user| AccessChange::DeleteUser(user.name.clone()));
+    access::change_all(deletions.collect(), &admin, context).await?;
+
+    let names: Vec<&str> = users.iter().map(|user| user.name.as_str()).collect();
+    let line =
+        if names.is_empty() { "deleted no user".to_owned() } else { format!("deleted {}", names.join(", ")) };
+    context.print_result(json!({ "names": names }), &line)
+}
+
 /// Below the level `admin`, the list of users has only the caller, and a command would find nothing to do.
 async fn whole_table(admin: &Admin) -> Result<AccessTable, Error> {
     Ok(user_copy::driver::read_target(admin).await.map_err(access::needs(Level::Admin))?.table)

@@ -45,6 +45,8 @@ pub enum UserCommand {
     List(ListArgs),
     /// Delete a user
     Delete(DeleteArgs),
+    /// Delete the users that have a role, except some
+    Prune(many_users::PruneArgs),
     /// Admit users again that a recovery has suspended
     Resume(many_users::ResumeArgs),
 }
@@ -59,6 +61,7 @@ pub async fn run(command: UserCommand, context: &Context) -> Result<(), Failure>
         UserCommand::Limit(args) => limit::user(args, context).await,
         UserCommand::List(ListArgs {}) => list(context).await,
         UserCommand::Delete(args) => delete(args, context).await,
+        UserCommand::Prune(args) => many_users::prune(args, context).await,
         UserCommand::Resume(args) => many_users::resume(args, context).await,
     }
 }
