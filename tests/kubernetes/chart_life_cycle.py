@@ -12,7 +12,7 @@ from pathlib import Path
 
 from chart_clients import Application, PutsOutsideOfRole, gauges
 from chart_control_plane import DOMAIN, until
-from chart_release import VALUES, Release
+from chart_release import EARLIER_TAG, VALUES, Release
 from chart_rendering import ROOT
 
 # Added to the values of the manual: a user with a certificate of a company's CA, the HTTP API, smaller files,
@@ -28,11 +28,11 @@ config:
   election_timeout_min: 1500ms
   election_timeout_max: 2250ms
 """
-EARLIER_VALUES = re.sub(r"tag: [\d.]+", "tag: earlier", VALUES)
+EARLIER_VALUES = re.sub(r"tag: [\d.]+", f"tag: {EARLIER_TAG}", VALUES)
 # The time limit of each put: that of the command, and one for a machine that runs other tests too.
 DEFAULT_TIMEOUT_S = 10
 GATE_TIMEOUT_S = 20
-UPGRADE = "helm upgrade db deploy/helm/quorate --reuse-values"
+UPGRADE = "helm upgrade db deploy/helm/quorate --reset-then-reuse-values"
 VOTERS = "--selector app.kubernetes.io/component=node"
 
 
@@ -86,7 +86,7 @@ class LifeCycle(Release):
         self.step(self.check_zones)
         self.step(self.delete_a_pod)
         self.step(self.render_the_change_to_cert_manager)
-        self.step(self.render_the_removal_of_users)
+        self.step(self.remove_a_user_and_roll_back)
         self.step(self.add_and_remove_read_replicas)
         self.step(self.grow_to_five_pods)
         self.step(self.shrink_to_three_pods)
@@ -171,12 +171,18 @@ class LifeCycle(Release):
         rendered = self.admin.run(f"{UPGRADE} --set tls.mode=certManager --dry-run=server")
         assert "commonName: Quorate CA shop.db\n" in rendered and "{algorithm: RSA," in rendered, rendered
 
-    def render_the_removal_of_users(self) -> None:
-        deletion = '["user","delete","--if-exists","--timeout=60s","orders"]'
-        assert deletion not in self.admin.run(f"{UPGRADE} --dry-run=server")
-        assert deletion in self.admin.run(
-            "helm upgrade db deploy/helm/quorate --reset-values --dry-run=server"
-        )
+    def remove_a_user_and_roll_back(self) -> None:
+        def has_user() -> bool:
+            users = json.loads(self.admin.quorate("user list -o json"))["users"]
+            return any(user["name"] == "reports" for user in users)
+
+        self.admin.run(f"{UPGRADE} --set users.reports.level=view")
+        self.admin.run(f"{UPGRADE} --set users.reports=null")
+        assert not has_user()
+        self.admin.run("helm rollback db")
+        assert has_user()
+        self.admin.run("helm rollback db")
+        assert not has_user()
 
     def add_and_remove_read_replicas(self) -> None:
         voters = self.pods()

@@ -12,6 +12,8 @@ from chart_machine import Machine
 
 [VALUES] = blocks(MANUAL, "yaml")
 [REPOSITORY] = re.findall(r"repository: ([^,]+)", VALUES)
+# The chart knows an earlier image by its tag, and the last release can have the version of the present one.
+EARLIER_TAG = "0.0.0"
 
 
 class Release:
@@ -28,10 +30,10 @@ class Release:
             self.prepare(machine)
 
     def prepare(self, machine: Machine) -> None:
-        """All tags of the manual name the present program. The tag `earlier` names the last release."""
+        """All tags of the manual name the present program. `EARLIER_TAG` names the last release."""
         images = dict.fromkeys(re.findall(r"tag(?:: |=)([\d.]+)", MANUAL), "present")
         if (self.work / "earlier").exists():
-            images["earlier"] = "earlier"
+            images[EARLIER_TAG] = "earlier"
         machine.load_images(
             {f"{REPOSITORY}:{tag}": chart_images.name_of(self.work, image) for tag, image in images.items()}
         )

@@ -132,6 +132,9 @@ def check_access(helm: Path) -> None:
     assert "QUORATE_ACCEPT_CERTIFIED" in accepting and "user-prometheus" in accepting
     assert "QUORATE_REQUIRE_USERS" not in accepting and "refuse-others" not in accepting
 
+    earlier = render("image.tag=0.10.0,users.orders.level=view")
+    assert '"prune"' not in earlier and "marks-users" not in earlier and 'names: "orders"' in earlier
+
     plain = render("tls.mode=none,readReplicas.nodes=1,config.allowed_hosts=kv.example.com")
     voters, readers = sorted(names.split(",") for names in re.findall(r'--allowed-hosts=(.*)"', plain))
     assert {"db.shop.svc", "kv.example.com"} <= set(voters)

@@ -50,19 +50,6 @@ spec:
     - ports:
         - port: 7402
 ---
-# Source: quorate/templates/removed-users.yaml
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: "db-users"
-  namespace: "shop"
-  labels:
-    app.kubernetes.io/name: quorate
-    app.kubernetes.io/instance: "db"
-    app.kubernetes.io/managed-by: Helm
-data:
-  names: "backup prometheus"
----
 # Source: quorate/templates/service-monitor.yaml
 apiVersion: v1
 kind: Service
@@ -216,6 +203,8 @@ metadata:
     app.kubernetes.io/name: quorate
     app.kubernetes.io/instance: "db"
     app.kubernetes.io/managed-by: Helm
+  annotations:
+    quorate/marks-users: "true"
 spec:
   replicas: 1
   serviceName: db-nodes
@@ -609,7 +598,7 @@ metadata:
     app.kubernetes.io/instance: "db"
     app.kubernetes.io/managed-by: Helm
   annotations:
-    helm.sh/hook: post-install,post-upgrade
+    helm.sh/hook: post-install,post-upgrade,post-rollback
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 4
@@ -664,6 +653,38 @@ spec:
             - {name: QUORATE_TLS_DIR, value: /tls}
           volumeMounts:
             - {name: tls, mountPath: /tls, readOnly: true}
+        - name: prune
+          args: ["user","prune","--role=@helm.db.shop","--keep=backup","--keep=prometheus"]
+          image: "quorate:0.11.0"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          resources:
+            requests: {cpu: 100m, memory: 128Mi}
+          env:
+            - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.cluster.local:7400"}
+            - {name: QUORATE_TLS_DIR, value: /tls}
+          volumeMounts:
+            - {name: tls, mountPath: /tls, readOnly: true}
+        - name: mark
+          args: ["role","set","@helm.db.shop"]
+          image: "quorate:0.11.0"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          resources:
+            requests: {cpu: 100m, memory: 128Mi}
+          env:
+            - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.cluster.local:7400"}
+            - {name: QUORATE_TLS_DIR, value: /tls}
+          volumeMounts:
+            - {name: tls, mountPath: /tls, readOnly: true}
         - name: role-backup
           args: ["role","set","backup","--level=operate","--all-keys","--read"]
           image: "quorate:0.11.0"
@@ -681,7 +702,7 @@ spec:
           volumeMounts:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: user-backup
-          args: ["user","set","backup","--create","--role=backup","--certificate=backup"]
+          args: ["user","set","backup","--create","--role=backup","--role=@helm.db.shop","--certificate=backup"]
           image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
@@ -714,7 +735,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
       containers:
         - name: user-prometheus
-          args: ["user","set","prometheus","--create","--role=prometheus","--certificate=prometheus"]
+          args: ["user","set","prometheus","--create","--role=prometheus","--role=@helm.db.shop","--certificate=prometheus"]
           image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError

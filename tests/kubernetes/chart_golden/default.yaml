@@ -101,6 +101,8 @@ metadata:
     app.kubernetes.io/name: quorate
     app.kubernetes.io/instance: "db"
     app.kubernetes.io/managed-by: Helm
+  annotations:
+    quorate/marks-users: "true"
 spec:
   replicas: 3
   serviceName: db-nodes
@@ -307,3 +309,74 @@ spec:
   volumes:
     - name: tls
       secret: {secretName: db-node, defaultMode: 288}
+---
+# Source: quorate/templates/users.yaml
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: "db-users"
+  namespace: "shop"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "db"
+    app.kubernetes.io/managed-by: Helm
+  annotations:
+    helm.sh/hook: post-upgrade,post-rollback
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  backoffLimit: 4
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: quorate
+        app.kubernetes.io/instance: "db"
+        app.kubernetes.io/managed-by: Helm
+        app.kubernetes.io/component: job
+    spec:
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      initContainers:
+        - name: wait
+          args: ["status","--wait=600"]
+          image: "quorate:0.11.0"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          resources:
+            requests: {cpu: 100m, memory: 128Mi}
+          env:
+            - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.cluster.local:7400,db-1.db-nodes.shop.svc.cluster.local:7400,db-2.db-nodes.shop.svc.cluster.local:7400"}
+            - {name: QUORATE_TLS_DIR, value: /tls}
+          volumeMounts:
+            - {name: tls, mountPath: /tls, readOnly: true}
+      containers:
+        - name: prune
+          args: ["user","prune","--role=@helm.db.shop"]
+          image: "quorate:0.11.0"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          resources:
+            requests: {cpu: 100m, memory: 128Mi}
+          env:
+            - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.cluster.local:7400,db-1.db-nodes.shop.svc.cluster.local:7400,db-2.db-nodes.shop.svc.cluster.local:7400"}
+            - {name: QUORATE_TLS_DIR, value: /tls}
+          volumeMounts:
+            - {name: tls, mountPath: /tls, readOnly: true}
+      volumes:
+        - name: tls
+          secret: {secretName: db-node, defaultMode: 288}

@@ -64,19 +64,6 @@ metadata:
 data:
   quorate.json: ...
 ---
-# Source: quorate/templates/removed-users.yaml
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: "db-users"
-  namespace: "shop"
-  labels:
-    app.kubernetes.io/name: quorate
-    app.kubernetes.io/instance: "db"
-    app.kubernetes.io/managed-by: Helm
-data:
-  names: "backup orders prometheus"
----
 # Source: quorate/templates/services.yaml
 apiVersion: v1
 kind: Service
@@ -132,6 +119,8 @@ metadata:
     app.kubernetes.io/name: quorate
     app.kubernetes.io/instance: "db"
     app.kubernetes.io/managed-by: Helm
+  annotations:
+    quorate/marks-users: "true"
 spec:
   replicas: 5
   serviceName: db-nodes
@@ -846,7 +835,7 @@ metadata:
     app.kubernetes.io/instance: "db"
     app.kubernetes.io/managed-by: Helm
   annotations:
-    helm.sh/hook: post-install,post-upgrade
+    helm.sh/hook: post-install,post-upgrade,post-rollback
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 4
@@ -909,6 +898,42 @@ spec:
             - {name: QUORATE_TLS_DIR, value: /tls}
           volumeMounts:
             - {name: tls, mountPath: /tls, readOnly: true}
+        - name: prune
+          args: ["user","prune","--role=@helm.db.shop","--keep=backup","--keep=orders","--keep=prometheus"]
+          image: "registry.example.org/quorate:2"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          resources:
+            limits:
+              cpu: 1
+              memory: 512Mi
+          env:
+            - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.example.org:7400,db-1.db-nodes.shop.svc.example.org:7400,db-2.db-nodes.shop.svc.example.org:7400"}
+            - {name: QUORATE_TLS_DIR, value: /tls}
+          volumeMounts:
+            - {name: tls, mountPath: /tls, readOnly: true}
+        - name: mark
+          args: ["role","set","@helm.db.shop"]
+          image: "registry.example.org/quorate:2"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          resources:
+            limits:
+              cpu: 1
+              memory: 512Mi
+          env:
+            - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.example.org:7400,db-1.db-nodes.shop.svc.example.org:7400,db-2.db-nodes.shop.svc.example.org:7400"}
+            - {name: QUORATE_TLS_DIR, value: /tls}
+          volumeMounts:
+            - {name: tls, mountPath: /tls, readOnly: true}
         - name: role-backup
           args: ["role","set","backup","--level=operate","--all-keys","--read"]
           image: "registry.example.org/quorate:2"
@@ -928,7 +953,7 @@ spec:
           volumeMounts:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: user-backup
-          args: ["user","set","backup","--create","--role=backup","--certificate=backup"]
+          args: ["user","set","backup","--create","--role=backup","--role=@helm.db.shop","--certificate=backup"]
           image: "registry.example.org/quorate:2"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
@@ -964,7 +989,7 @@ spec:
           volumeMounts:
             - {name: tls, mountPath: /tls, readOnly: true}
         - name: user-orders
-          args: ["user","set","orders","--create","--role=orders","--certificate=orders"]
+          args: ["user","set","orders","--create","--role=orders","--role=@helm.db.shop","--certificate=orders"]
           image: "registry.example.org/quorate:2"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
@@ -1001,7 +1026,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
       containers:
         - name: user-prometheus
-          args: ["user","set","prometheus","--create","--role=prometheus","--certificate=prometheus"]
+          args: ["user","set","prometheus","--create","--role=prometheus","--role=@helm.db.shop","--certificate=prometheus"]
           image: "registry.example.org/quorate:2"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError

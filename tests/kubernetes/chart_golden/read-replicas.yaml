@@ -67,19 +67,6 @@ spec:
       app.kubernetes.io/instance: "db"
       app.kubernetes.io/component: reads
 ---
-# Source: quorate/templates/removed-users.yaml
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: "db-users"
-  namespace: "shop"
-  labels:
-    app.kubernetes.io/name: quorate
-    app.kubernetes.io/instance: "db"
-    app.kubernetes.io/managed-by: Helm
-data:
-  names: "prometheus"
----
 # Source: quorate/templates/services.yaml
 apiVersion: v1
 kind: Service
@@ -172,6 +159,8 @@ metadata:
     app.kubernetes.io/name: quorate
     app.kubernetes.io/instance: "db"
     app.kubernetes.io/managed-by: Helm
+  annotations:
+    quorate/marks-users: "true"
 spec:
   replicas: 3
   serviceName: db-nodes
@@ -301,6 +290,8 @@ metadata:
     app.kubernetes.io/name: quorate
     app.kubernetes.io/instance: "db"
     app.kubernetes.io/managed-by: Helm
+  annotations:
+    quorate/marks-users: "true"
 spec:
   replicas: 2
   serviceName: db-reads-nodes
@@ -809,7 +800,7 @@ metadata:
     app.kubernetes.io/instance: "db"
     app.kubernetes.io/managed-by: Helm
   annotations:
-    helm.sh/hook: post-install,post-upgrade
+    helm.sh/hook: post-install,post-upgrade,post-rollback
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 4
@@ -869,6 +860,38 @@ spec:
             - {name: QUORATE_TLS_DIR, value: /tls}
           volumeMounts:
             - {name: tls, mountPath: /tls, readOnly: true}
+        - name: prune
+          args: ["user","prune","--role=@helm.db.shop","--keep=prometheus"]
+          image: "quorate:0.11.0"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          resources:
+            requests: {cpu: 100m, memory: 128Mi}
+          env:
+            - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.cluster.local:7400,db-1.db-nodes.shop.svc.cluster.local:7400,db-2.db-nodes.shop.svc.cluster.local:7400"}
+            - {name: QUORATE_TLS_DIR, value: /tls}
+          volumeMounts:
+            - {name: tls, mountPath: /tls, readOnly: true}
+        - name: mark
+          args: ["role","set","@helm.db.shop"]
+          image: "quorate:0.11.0"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          resources:
+            requests: {cpu: 100m, memory: 128Mi}
+          env:
+            - {name: QUORATE_ENDPOINTS, value: "db-0.db-nodes.shop.svc.cluster.local:7400,db-1.db-nodes.shop.svc.cluster.local:7400,db-2.db-nodes.shop.svc.cluster.local:7400"}
+            - {name: QUORATE_TLS_DIR, value: /tls}
+          volumeMounts:
+            - {name: tls, mountPath: /tls, readOnly: true}
         - name: role-prometheus
           args: ["role","set","prometheus","--level=none"]
           image: "quorate:0.11.0"
@@ -887,7 +910,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
       containers:
         - name: user-prometheus
-          args: ["user","set","prometheus","--create","--role=prometheus","--certificate=prometheus"]
+          args: ["user","set","prometheus","--create","--role=prometheus","--role=@helm.db.shop","--certificate=prometheus"]
           image: "quorate:0.11.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError

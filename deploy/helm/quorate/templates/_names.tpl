@@ -119,6 +119,13 @@ etcd: 2379
 {{- toJson $users }}
 {{- end }}
 
+{{/* Not empty if the cluster can have users, and the image has `quorate user prune`. */}}
+{{- define "quorate.prunesUsers" -}}
+{{- $tag := .Values.image.tag | default .Chart.AppVersion | toString }}
+{{- $isEarlier := and (regexMatch "^v?0\\.([0-9]|10|11)\\.[0-9]+$" $tag) (ne $tag .Chart.AppVersion) }}
+{{- if and (ne .Values.tls.mode "none") (not $isEarlier) }}true{{ end }}
+{{- end }}
+
 {{/* The names of the users that get a certificate in a Secret. */}}
 {{- define "quorate.usersWithSecrets" -}}
 {{- $names := list }}

@@ -1,14 +1,21 @@
-{{- /* The certificate of a user stays valid when its Secret is gone. So the release records its users, and deletes former ones. */}}
+{{- /*
+Release 0.11.0 has neither marks nor `user prune`, and records the names of its users in a ConfigMap. So the chart keeps that record
+while the image is that old, and reads it until the StatefulSet says that the marks have replaced it.
+*/}}
 {{- $users := include "quorate.users" . | fromJson }}
-{{- with $users }}
+{{- if and $users (not (include "quorate.prunesUsers" .)) }}
 ---
 apiVersion: v1
 kind: ConfigMap
 {{ include "quorate.metadata" (list $ "users") }}
 data:
-  names: {{ keys . | sortAlpha | join " " | quote }}
+  names: {{ keys $users | sortAlpha | join " " | quote }}
 {{- end }}
-{{- $recorded := lookup "v1" "ConfigMap" .Release.Namespace (print .Release.Name "-users") }}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+{{- $recorded := dict }}
+{{- if and $running (ne .Values.tls.mode "none") (not (dig "metadata" "annotations" "quorate/marks-users" "" $running)) }}
+{{- $recorded = lookup "v1" "ConfigMap" .Release.Namespace (print .Release.Name "-users") }}
+{{- end }}
 {{- $commands := list }}
 {{- range dig "data" "names" "" $recorded | splitList " " | compact }}
 {{- if not (hasKey $users .) }}
@@ -16,7 +23,7 @@ data:
 {{- end }}
 {{- end }}
 {{- /* Before the upgrade, so that the record is still there if the Job fails. */}}
-{{- if and $commands (ne .Values.tls.mode "none") }}
+{{- if $commands }}
 ---
 apiVersion: batch/v1
 kind: Job

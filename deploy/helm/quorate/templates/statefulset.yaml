@@ -29,6 +29,10 @@
 apiVersion: apps/v1
 kind: StatefulSet
 {{ include "quorate.metadata" (list . $set.suffix) }}
+  {{- if include "quorate.prunesUsers" . }}
+  annotations:
+    quorate/marks-users: "true"
+  {{- end }}
 spec:
   replicas: {{ int $set.pods }}
   serviceName: {{ $set.name }}-nodes
