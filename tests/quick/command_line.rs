@@ -9,6 +9,7 @@ mod bad_backups;
 mod beside;
 mod encrypted;
 mod incremental;
+mod interruptions;
 mod loads;
 mod moments;
 mod place;
