@@ -16,6 +16,7 @@ use quorate_api::wire::request::{
 use quorate_base::types::access::{AccessCopy, AccessOverview};
 use quorate_base::types::defrag::{DefragAnswer, DefragRequest};
 use quorate_base::types::inspection::{CopyProgress, Inspection, InspectionQuery};
+use quorate_base::types::job::TaggedPage;
 use quorate_base::types::keyspace::Definition;
 use quorate_base::types::limits::KeyspaceUsage;
 use quorate_base::types::node::Member;
@@ -444,6 +445,16 @@ impl Admin {
     /// # Errors
     /// [`Error::Invalid`] if the shard no longer keeps the history of that time.
     pub async fn read_changes(&self, wanted: ReadChanges, deadline: Option<Duration>) -> Result<ChangesPage> {
+        Ok(self.read_tagged_changes(wanted, deadline).await?.page)
+    }
+
+    /// Like [`Admin::read_changes`], with the tag of each version. For commands. Any release can change it.
+    #[doc(hidden)]
+    pub async fn read_tagged_changes(
+        &self,
+        wanted: ReadChanges,
+        deadline: Option<Duration>,
+    ) -> Result<TaggedPage> {
         self.sender.send(KeyRequest::read_changes(wanted), deadline).await
     }
 

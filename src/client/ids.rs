@@ -4,8 +4,9 @@
 //! A shard uses the time in the id to recognize late repetitions. Therefore an id has the time of the
 //! cluster's clock once a response has contained it, and before that the local time.
 
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU32, Ordering};
 
+use quorate_base::types::job::JobTag;
 use quorate_base::types::{RequestId, Timestamp};
 
 type WallMs = Box<dyn Fn() -> u64 + Send + Sync>;
@@ -59,6 +60,25 @@ impl RequestIds {
         let bytes = (self.randomness)();
         let number = u32::from_be_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
         f64::from(number) / (f64::from(u32::MAX) + 1.0)
+    }
+}
+
+/// Gives the request ids of a job its tag.
+pub(crate) struct JobIds {
+    tag: JobTag,
+    next_number: AtomicU32,
+}
+
+impl JobIds {
+    /// The numbers begin at random, since a continuation of the job has the same tag, and may run at the same time.
+    pub(crate) fn new(tag: JobTag, ids: &RequestIds) -> JobIds {
+        let [.., a, b, c, d] = (ids.randomness)();
+        JobIds { tag, next_number: AtomicU32::new(u32::from_be_bytes([a, b, c, d])) }
+    }
+
+    /// An id of the job with the time of this one.
+    pub(crate) fn tagged(&self, id: RequestId) -> RequestId {
+        self.tag.request_id(id.wall_ms(), self.next_number.fetch_add(1, Ordering::Relaxed))
     }
 }
 

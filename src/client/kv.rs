@@ -21,6 +21,7 @@ use quorate_api::wire::request::{
     BatchGet, CheckRanges, Get, KeyRequest, KeyResponse, KeyspacePosition, RoutingRequest, Scan, ScanMoment,
     TypedRequest, WatchShard,
 };
+use quorate_base::types::job::JobTag;
 use quorate_base::types::keyspace::KeyspaceName;
 use quorate_base::types::number::Bounds;
 use quorate_base::types::read::{HistoryPage, KeyHistory};
@@ -31,6 +32,7 @@ use quorate_base::types::request::{
 use quorate_base::types::shard::Epoch;
 use quorate_base::types::{ClusterId, Key, KeyRange, RequestId, Timestamp, Ttl, Value};
 
+use crate::ids::JobIds;
 use crate::lines::Lines;
 use crate::retry;
 use crate::sender::Sender;
@@ -182,6 +184,7 @@ pub struct Kv {
     lines: Arc<Lines>,
     scans_per_shard: bool,
     scans_skip_etcd: bool,
+    job: Option<Arc<JobIds>>,
 }
 
 impl Kv {
@@ -194,6 +197,7 @@ impl Kv {
             lines: Arc::default(),
             scans_per_shard: false,
             scans_skip_etcd: false,
+            job: None,
         }
     }
 
@@ -226,6 +230,17 @@ impl Kv {
     #[doc(hidden)]
     pub fn outlasting_overload(&self) -> Kv {
         Kv { sender: Arc::new(self.sender.outlasting_overload()), ..self.clone() }
+    }
+
+    /// A client whose writes have this tag in their ids. For the commands that print an undo. Any release can change it.
+    #[doc(hidden)]
+    pub fn for_job(&self, tag: JobTag) -> Kv {
+        Kv { job: Some(Arc::new(JobIds::new(tag, self.sender.ids()))), ..self.clone() }
+    }
+
+    fn new_id(&self) -> RequestId {
+        let id = self.sender.ids().next();
+        self.job.as_ref().map_or(id, |job| job.tagged(id))
     }
 
     /// The consistency with which a read is sent. In a session, a follower must have reached the session's timestamp.
@@ -671,7 +686,7 @@ impl Kv {
         resume: Option<Key>,
         options: WriteOptions,
     ) -> Result<(RequestId, WriteAnswer, Answered)> {
-        let mut id = options.id.unwrap_or_else(|| self.sender.ids().next());
+        let mut id = options.id.unwrap_or_else(|| self.new_id());
         let request = KeyRequest::write(Write { id, kind }).within(self.keyspace_position(resume));
 
         let (outcome, answered) = match options.id {

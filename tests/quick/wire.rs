@@ -29,6 +29,7 @@ use quorate::server::ports::{GrpcServer, Stop};
 use quorate::types::access::AccessChange;
 use quorate::types::access::StoredAccess;
 use quorate::types::defrag::{DefragAnswer, DefragRequest};
+use quorate::types::job::{JobTag, TaggedPage};
 use quorate::types::limits::KeyspaceUsage;
 use quorate::types::log::{LogEntry, Payload, Vote};
 use quorate::types::node::{Identity, JoiningNode, Member};
@@ -380,10 +381,13 @@ impl RecordingNode {
             }
             Request::Keys(KeyRequest::ReadChanges(wanted)) => {
                 let version = |value| KeyVersion { key: "k".into(), value, version: wanted.up_to, ttl: None };
-                Response::Keys(KeyResponse::ReadChanges(ChangesPage {
-                    versions: vec![version(Some(Bytes::new())), version(None)],
-                    rest: Some(wanted.range),
-                    rest_below: wanted.below,
+                Response::Keys(KeyResponse::ReadChanges(TaggedPage {
+                    page: ChangesPage {
+                        versions: vec![version(Some(Bytes::new())), version(None)],
+                        rest: Some(wanted.range),
+                        rest_below: wanted.below,
+                    },
+                    tags: vec![JobTag([1, 2, 3, 4, 5, 6]), JobTag([0xff; 6])],
                 }))
             }
             Request::Keys(KeyRequest::WatchShard(follow)) => {

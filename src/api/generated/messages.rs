@@ -2457,6 +2457,10 @@ pub struct ReadChangesResponse {
     /// Send it as below with the rest.
     #[prost(fixed64, tag = "3")]
     pub resume_below: u64,
+    /// For each version, the last 6 bytes of the request id of its write. They are the same for all writes of one range
+    /// deletion, import or revert. Empty from a node of 0.11.0.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub tags: ::prost::bytes::Bytes,
 }
 /// Requests the plan of a recovery, or carries it out.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

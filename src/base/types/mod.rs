@@ -16,6 +16,7 @@ pub mod duration;
 pub mod request;
 pub mod request_sample;
 pub mod read;
+pub mod job;
 pub mod transaction;
 pub mod cost;
 pub mod rule;

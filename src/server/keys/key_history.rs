@@ -57,7 +57,7 @@ async fn read(host: &Host, wanted: &KeyHistory, context: Context<'_>) -> Result<
         return Ok(HistoryPage::new(Vec::new(), below, None));
     }
     let changes = ReadChanges { range: KeyRange::of_key(&key), after: floor, up_to: shard.last, below };
-    let page = ask_keys(host, KeyRequest::read_changes(changes), context).await?;
+    let page = ask_keys(host, KeyRequest::read_changes(changes), context).await?.page;
     let mut versions = page.versions;
     if page.rest.is_none() {
         versions.extend(value_at(host, key, floor, context).await?);

@@ -435,8 +435,9 @@ async fn check_ranges_here(host: &Host, replica: &Replica, check: &CheckRanges) 
 async fn read_changes(replica: &Replica, wanted: &ReadChanges) -> Result<KeyResponse> {
     let shard = scan_part::range_with(replica.reader().descriptor(), &wanted.range.start)?;
     let part = ReadChanges { range: wanted.range.intersect(&shard), ..wanted.clone() };
-    let page = replica.changes(part).await?;
-    Ok(KeyResponse::ReadChanges(scan_part::combined_changes(&wanted.range, &shard, page)))
+    let mut tagged = replica.changes(part).await?;
+    tagged.page = scan_part::combined_changes(&wanted.range, &shard, tagged.page);
+    Ok(KeyResponse::ReadChanges(tagged))
 }
 
 /// Whether the answer belongs to another write with the same id. `applied` is the shard's last timestamp before this

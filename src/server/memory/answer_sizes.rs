@@ -40,7 +40,7 @@ pub(crate) fn bytes(answer: &KeyResponse) -> usize {
         KeyResponse::Scan(page) => {
             page.items.iter().map(|item| item.key.len() + item.versioned.value.len() + ITEM_BYTES).sum()
         }
-        KeyResponse::ReadChanges(page) => of_versions(&page.versions),
+        KeyResponse::ReadChanges(tagged) => of_versions(&tagged.page.versions),
         KeyResponse::KeyHistory(page) => of_versions(&page.versions),
         KeyResponse::WatchShard(page) => of_versions(&page.versions),
         KeyResponse::Write(..)

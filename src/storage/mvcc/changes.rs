@@ -10,6 +10,7 @@ use std::collections::BinaryHeap;
 
 use quorate_base::codec::layout;
 use quorate_base::codec::layout::{Family, KeyParts, Slot};
+use quorate_base::types::job::JobTag;
 use quorate_base::types::read::ReadChanges;
 use quorate_base::types::request::{DELETE_RANGE_KEYS_MAX, KeyVersion};
 use quorate_base::types::{Key, Timestamp};
@@ -51,6 +52,8 @@ pub struct Rest {
 pub struct ChangedVersions {
     /// Keys rise, and the versions of a key fall.
     pub versions: Vec<KeyVersion>,
+    /// One for each version.
+    pub tags: Vec<JobTag>,
     limits: PageLimits,
     bytes: usize,
     searched_bytes: usize,
@@ -88,7 +91,7 @@ impl Group {
 
 impl ChangedVersions {
     pub fn new(limits: PageLimits) -> ChangedVersions {
-        ChangedVersions { versions: Vec::new(), limits, bytes: 0, searched_bytes: 0 }
+        ChangedVersions { versions: Vec::new(), tags: Vec::new(), limits, bytes: 0, searched_bytes: 0 }
     }
 
     /// Adds the versions of the wanted keys in a slot. Returns where to continue if the page ends within them. `known` must
@@ -224,12 +227,14 @@ impl ChangedVersions {
         key: &Key,
         record: Vec<u8>,
     ) -> Result<bool, MachineError> {
-        let bytes = key.len() + Header::of(&record)?.value_bytes(&record)? as usize;
+        let header = Header::of(&record)?;
+        let bytes = key.len() + header.value_bytes(&record)? as usize;
         let is_full = self.bytes + bytes > self.limits.bytes || self.versions.len() >= self.limits.versions;
         if is_full && !self.versions.is_empty() {
             return Ok(false);
         }
         self.bytes += bytes;
+        self.tags.push(JobTag::of(header.author.request));
         self.versions.push(decoded(view, slot, key, record)?);
         Ok(true)
     }

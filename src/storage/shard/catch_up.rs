@@ -207,7 +207,7 @@ impl CatchUp {
             return Ok(false);
         }
 
-        let page = page?;
+        let page = page?.page;
         self.timeline.add(page.versions);
         match page.rest {
             Some(range) => {

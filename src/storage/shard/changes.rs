@@ -6,6 +6,7 @@
 use quorate_base::codec::layout;
 use quorate_base::codec::layout::{Family, Slot};
 use quorate_base::types::KeyRange;
+use quorate_base::types::job::TaggedPage;
 use quorate_base::types::read::{ChangesPage, ReadChanges};
 
 use crate::engine::{ChangedKeys, ChangedRange};
@@ -20,11 +21,11 @@ const FEW_KEYS_PART: usize = 64;
 impl ShardReader {
     /// Reads a page of versions. The range must be within the shard's range.
     pub fn changes(&self, wanted: &ReadChanges) -> Result<ChangesPage, ReadError> {
-        self.changes_up_to(wanted, usize::MAX)
+        Ok(self.changes_up_to(wanted, usize::MAX)?.page)
     }
 
     /// The same with a page of at most so many bytes, or of one version.
-    pub(super) fn changes_up_to(&self, wanted: &ReadChanges, bytes: usize) -> Result<ChangesPage, ReadError> {
+    pub(super) fn changes_up_to(&self, wanted: &ReadChanges, bytes: usize) -> Result<TaggedPage, ReadError> {
         let applied = self.last_timestamp();
         if wanted.up_to > applied {
             return Err(ReadError::NotYet { as_of: wanted.up_to, applied });
@@ -48,23 +49,26 @@ impl ShardReader {
         row: &Row,
         wanted: &ReadChanges,
         limits: PageLimits,
-    ) -> Result<ChangesPage, MachineError> {
-        let mut page = ChangedVersions::new(limits);
+    ) -> Result<TaggedPage, MachineError> {
+        let mut changed = ChangedVersions::new(limits);
+        let mut rest = None;
         for SlotRange { range, slot } in row.slot_ranges_in(&wanted.range) {
             let below = wanted.below.filter(|_| range.start == wanted.range.start);
             let part = ReadChanges { range, below, ..wanted.clone() };
             let known = self.recent_keys(slot, &part).or_else(|| self.listed_keys(slot, &part, limits));
 
-            if let Some(rest) = page.read(&**self.engine(), slot, &part, known)? {
-                let unread = KeyRange { start: rest.start, end: wanted.range.end.clone() };
-                return Ok(ChangesPage {
-                    versions: page.versions,
-                    rest: Some(unread),
-                    rest_below: rest.below,
-                });
+            rest = changed.read(&**self.engine(), slot, &part, known)?;
+            if rest.is_some() {
+                break;
             }
         }
-        Ok(ChangesPage { versions: page.versions, rest: None, rest_below: None })
+
+        let page = ChangesPage {
+            versions: changed.versions,
+            rest_below: rest.as_ref().and_then(|rest| rest.below),
+            rest: rest.map(|rest| KeyRange { start: rest.start, end: wanted.range.end.clone() }),
+        };
+        Ok(TaggedPage { page, tags: changed.tags })
     }
 
     fn recent_keys(&self, slot: Slot, wanted: &ReadChanges) -> Option<ChangedKeys> {

@@ -2,7 +2,8 @@
 //!
 //! They fail with [`ReadError::TooMuch`] if that memory is not enough.
 
-use quorate_base::types::read::{ChangesPage, ReadChanges, Scan};
+use quorate_base::types::job::TaggedPage;
+use quorate_base::types::read::{ReadChanges, Scan};
 use quorate_base::types::request::KeyVersion;
 
 use crate::mvcc::read::ScanPage;
@@ -23,9 +24,9 @@ impl ShardReader {
     }
 
     /// Like [`ShardReader::changes`], with a shorter page if necessary.
-    pub fn changes_within(&self, wanted: &ReadChanges, bytes_max: usize) -> Result<ChangesPage, ReadError> {
-        let page = self.changes_up_to(wanted, bytes_max)?;
-        let bytes: usize = page.versions.iter().map(KeyVersion::bytes).sum();
-        if bytes > bytes_max { Err(ReadError::TooMuch { bytes_max }) } else { Ok(page) }
+    pub fn changes_within(&self, wanted: &ReadChanges, bytes_max: usize) -> Result<TaggedPage, ReadError> {
+        let tagged = self.changes_up_to(wanted, bytes_max)?;
+        let bytes: usize = tagged.page.versions.iter().map(KeyVersion::bytes).sum();
+        if bytes > bytes_max { Err(ReadError::TooMuch { bytes_max }) } else { Ok(tagged) }
     }
 }

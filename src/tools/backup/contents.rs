@@ -5,6 +5,7 @@
 use bytes::Bytes;
 
 use quorate_base::env::tasks::offload;
+use quorate_base::types::job::TaggedVersion;
 use quorate_base::types::request::KeyVersion;
 
 use crate::backup::chain::DataFile;
@@ -13,7 +14,7 @@ use crate::backup::reader::ReadError;
 use crate::backup::store::Store;
 
 /// A data file in memory, whose records are decoded in batches.
-pub(super) struct OpenFile<'a> {
+pub(crate) struct OpenFile<'a> {
     file: DataFile<'a>,
     reader: FileReader,
 }
@@ -33,7 +34,7 @@ impl<'a> DataFile<'a> {
     }
 
     /// Reads the file, compares it with the manifest, and decrypts it.
-    pub(super) async fn open(self, store: &Store) -> Result<OpenFile<'a>, ReadError> {
+    pub(crate) async fn open(self, store: &Store) -> Result<OpenFile<'a>, ReadError> {
         self.backup.check_key()?;
 
         let mut content = self.read_stored(store).await?;
@@ -56,8 +57,20 @@ impl<'a> DataFile<'a> {
 impl OpenFile<'_> {
     /// The next records, in the order of their keys; `None` at the end. The versions of a key come newest first.
     pub(super) async fn next_records(&mut self) -> Result<Option<Vec<KeyVersion>>, ReadError> {
+        self.decode(FileReader::batch).await
+    }
+
+    /// The same with the tags of their writes.
+    pub(crate) async fn next_tagged(&mut self) -> Result<Option<Vec<TaggedVersion>>, ReadError> {
+        self.decode(FileReader::tagged_batch).await
+    }
+
+    async fn decode<T: Send + 'static>(
+        &mut self,
+        next: fn(&mut FileReader) -> Result<T, String>,
+    ) -> Result<T, ReadError> {
         let mut reader = self.reader.clone();
-        let (records, advanced) = offload(move || (reader.batch(), reader)).await;
+        let (records, advanced) = offload(move || (next(&mut reader), reader)).await;
         self.reader = advanced;
 
         records.map_err(|reason| self.file.damaged(&reason))

@@ -21,8 +21,9 @@ use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::ReadChanges;
 use quorate_base::env::tasks::{in_parallel, offload};
 use quorate_base::env::throttle::SnapshotThrottle;
+use quorate_base::types::job::TaggedVersion;
 use quorate_base::types::keyspace::in_etcd_keyspace;
-use quorate_base::types::request::{KeyVersion, ReadKind};
+use quorate_base::types::request::ReadKind;
 use quorate_base::types::{Key, KeyRange, Timestamp, standby};
 use quorate_client::kv::{ReadOptions, ScanOptions};
 use quorate_client::snapshot::{Survey, range_at, reason_ahead};
@@ -100,6 +101,8 @@ pub struct Copied {
     /// Whether some records have a time to live.
     pub has_ttls: bool,
     pub has_ttl_origins: bool,
+    /// Whether some changes have the tag of their write.
+    pub has_tags: bool,
     /// Ranges without changes that have no file yet, in the order of their keys.
     unchanged: Vec<KeyRange>,
 }
@@ -151,6 +154,7 @@ impl Copier {
                 all.etcd_keyspaces.extend(group.etcd_keyspaces);
                 all.has_ttls |= group.has_ttls;
                 all.has_ttl_origins |= group.has_ttl_origins;
+                all.has_tags |= group.has_tags;
                 all.unchanged.extend(group.unchanged);
                 Ok(all)
             })
@@ -333,7 +337,7 @@ impl Group<'_> {
         let scan = self.node.kv.scan_at(options, at);
         let consume = |mut pages: Pages| async move {
             while let Some(versions) = pages.next().await {
-                self.add(versions).await?;
+                self.add(versions.into_iter().map(TaggedVersion::from).collect()).await?;
             }
             Ok(())
         };
@@ -347,8 +351,8 @@ impl Group<'_> {
         let mut next = Some(ReadChanges { range: part, after, up_to: at, below: None });
         while let Some(wanted) = next {
             let mut rest = wanted.range.clone();
-            let page = match self.node.admin.read_changes(wanted, Some(PAGE_WAIT)).await {
-                Ok(page) => page,
+            let mut tagged = match self.node.admin.read_tagged_changes(wanted, Some(PAGE_WAIT)).await {
+                Ok(tagged) => tagged,
                 Err(Error::Invalid { reason, .. }) => {
                     // The newest version of this key has been read.
                     if self.has_last(&rest.start) {
@@ -362,8 +366,9 @@ impl Group<'_> {
                 }
                 Err(error) => return Err(error),
             };
-            next = page.rest.map(|range| ReadChanges { range, after, up_to: at, below: page.rest_below });
-            self.add(page.versions).await?;
+            self.add(tagged.take_versions()).await?;
+            let below = tagged.page.rest_below;
+            next = tagged.page.rest.map(|range| ReadChanges { range, after, up_to: at, below });
         }
         Ok(())
     }
@@ -385,31 +390,33 @@ impl Group<'_> {
     }
 
     /// Adds a page to the current file, and begins another one when it is full.
-    async fn add(&mut self, mut items: Vec<KeyVersion>) -> Result<()> {
-        items.retain(|item| !standby::is_internal_key(&item.key));
-        let bytes: usize = items.iter().map(KeyVersion::bytes).sum();
+    async fn add(&mut self, mut items: Vec<TaggedVersion>) -> Result<()> {
+        items.retain(|item| !standby::is_internal_key(&item.version.key));
+        let bytes: usize = items.iter().map(|item| item.version.bytes()).sum();
         self.copier.throttle.wait_for(bytes).await;
         // The receiver is gone only if the backup was cancelled.
         let _ = self.pages.send(PageRead { records: items.len() as u64, bytes: bytes as u64 }).await;
 
-        self.copied.has_ttls |= items.iter().any(|item| item.ttl.is_some());
         self.copied.has_ttl_origins |=
-            items.iter().any(|item| item.ttl.is_some_and(|ttl| ttl.origin().is_some()));
+            items.iter().any(|item| item.version.ttl.is_some_and(|ttl| ttl.origin().is_some()));
+        self.copied.has_ttls |= items.iter().any(|item| item.version.ttl.is_some());
+        self.copied.has_tags |= items.iter().any(|item| item.tag.is_some());
         let mut of_etcd: Vec<&[u8]> =
-            items.iter().filter_map(|item| Some(in_etcd_keyspace(&item.key)?.0)).collect();
+            items.iter().filter_map(|item| Some(in_etcd_keyspace(&item.version.key)?.0)).collect();
         of_etcd.dedup();
         let names = of_etcd.into_iter().map(|name| String::from_utf8_lossy(name).into_owned());
         self.copied.etcd_keyspaces.extend(names);
         for item in items {
+            let key = &item.version.key;
             let full = self.draft.as_ref().filter(|draft| draft.writer.is_full());
             if let Some((from, at)) = full.map(|full| (full.from, full.at)) {
                 // Both files can have versions of the same key.
-                let end = if self.has_last(&item.key) { after_key(&item.key) } else { item.key.clone() };
+                let end = if self.has_last(key) { after_key(key) } else { key.clone() };
                 self.upload(Some(end)).await?;
-                self.draft = Some(Draft::new(item.key.clone(), from, at));
+                self.draft = Some(Draft::new(key.clone(), from, at));
             }
             let draft = self.draft.as_mut().expect("a file was begun");
-            draft.last_key = Some(item.key.clone());
+            draft.last_key = Some(key.clone());
             draft.writer.add(item);
         }
         Ok(())

@@ -7,7 +7,7 @@
 //! compressed with LZ4, and the number of records. The manifest has the SHA-256 of the whole file, after its
 //! encryption.
 //!
-//! `extra` of a record is empty, or has its time to live. A reader refuses anything else and unknown flags, so new kinds of
+//! `extra` of a record is empty, or has its time to live. With the flag `TAGGED`, the tag of its write follows. A reader refuses anything else and unknown flags, so new kinds of
 //! records also need a word in [`crate::backup::manifest::Manifest::needs`].
 
 use bytes::{Buf, Bytes};
@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use quorate_base::codec::frame::{FRAME_BYTES, FrameKind, FrameReader, FrameWriter};
 use quorate_base::codec::value;
+use quorate_base::types::job::{JobTag, TaggedVersion};
 use quorate_base::types::key::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use quorate_base::types::request::KeyVersion;
 use quorate_base::types::{Key, KeyRange, Timestamp, Ttl, Value};
@@ -26,6 +27,8 @@ use crate::backup::keys::BackupKey;
 const FORMAT: u8 = 1;
 /// Flag of a record: the key was deleted. Only in files with changes.
 const DELETED: u8 = 1;
+/// Flag of a record: `extra` ends with the tag of its write. Only in files with changes.
+const TAGGED: u8 = 2;
 /// Size of the records after which a batch ends.
 pub(super) const BATCH_BYTES: usize = 1024 * 1024;
 /// Counted for each record besides key and value. More than the encoding needs.
@@ -56,6 +59,23 @@ struct Record {
     version: Timestamp,
     /// See [`Ttl::to_bytes`]; empty without one.
     extra: Bytes,
+}
+
+impl Record {
+    fn with_tag(mut self, tag: Option<JobTag>) -> Record {
+        if let Some(JobTag(tag)) = tag {
+            self.flags |= TAGGED;
+            self.extra = [&self.extra[..], &tag].concat().into();
+        }
+        self
+    }
+
+    fn take_tag(&mut self) -> Option<JobTag> {
+        let tag = *self.extra.last_chunk().filter(|_| self.flags & TAGGED != 0)?;
+        self.flags &= !TAGGED;
+        self.extra.truncate(self.extra.len() - JobTag::BYTES);
+        Some(JobTag(tag))
+    }
 }
 
 /// A complete file.
@@ -109,7 +129,8 @@ impl FileWriter {
     }
 
     /// Adds a record. Keys must rise, and versions of the same key must fall.
-    pub fn add(&mut self, item: KeyVersion) {
+    pub fn add(&mut self, item: impl Into<TaggedVersion>) {
+        let TaggedVersion { version: item, tag } = item.into();
         let KeyVersion { key, value, version, ttl } = item;
         let flags = if value.is_some() { 0 } else { DELETED };
         let (value, extra) =
@@ -121,7 +142,7 @@ impl FileWriter {
             self.end_batch();
         }
         self.batch_bytes += bytes;
-        self.batch.push(Record { flags, key, value, version, extra });
+        self.batch.push(Record { flags, key, value, version, extra }.with_tag(tag));
         if self.batch_bytes >= BATCH_BYTES {
             // A buffer that grows step by step would need twice the memory.
             self.out.reserve_exact((self.file_bytes + 2 * BATCH_BYTES_MAX).saturating_sub(self.out.len()));
@@ -206,6 +227,11 @@ impl FileReader {
 
     /// The next records; `None` at the end.
     pub fn batch(&mut self) -> Result<Option<Vec<KeyVersion>>, String> {
+        Ok(self.tagged_batch()?.map(|batch| batch.into_iter().map(|it| it.version).collect()))
+    }
+
+    /// The same with the tags of their writes.
+    pub(super) fn tagged_batch(&mut self) -> Result<Option<Vec<TaggedVersion>>, String> {
         if self.is_complete {
             return Ok(None);
         }
@@ -224,7 +250,7 @@ impl FileReader {
         }
     }
 
-    fn records_of(&mut self, packed: &[u8]) -> Result<Vec<KeyVersion>, String> {
+    fn records_of(&mut self, packed: &[u8]) -> Result<Vec<TaggedVersion>, String> {
         let damaged = |error: &dyn ToString| format!("a batch of records is damaged: {}", error.to_string());
         let (length, packed) = lz4_flex::block::uncompressed_size(packed).map_err(|error| damaged(&error))?;
         if length > BATCH_BYTES_MAX {
@@ -233,7 +259,11 @@ impl FileReader {
         let plain = lz4_flex::block::decompress(packed, length).map_err(|error| damaged(&error))?;
         let records: Vec<Record> =
             value::decode("a batch", FORMAT, &plain).map_err(|error| damaged(&error))?;
-        records.into_iter().map(|record| self.check(record)).collect()
+        let tagged = |mut record: Record| {
+            let tag = record.take_tag();
+            Ok(TaggedVersion { version: self.check(record)?, tag })
+        };
+        records.into_iter().map(tagged).collect()
     }
 
     fn check(&mut self, record: Record) -> Result<KeyVersion, String> {

@@ -36,6 +36,8 @@ pub const NEEDS_TENANTS: &str = "etcd-tenants";
 pub const NEEDS_TTL: &str = "ttl";
 /// Some of these times have an origin.
 pub const NEEDS_TTL_ORIGINS: &str = "ttl-origins";
+/// Some changes have the tag of their write.
+pub const NEEDS_TAGS: &str = "tags";
 /// The files are encrypted, and the manifest is in an [`crate::backup::envelope`].
 pub const NEEDS_ENCRYPTION: &str = "encrypted";
 
@@ -204,8 +206,15 @@ impl Manifest {
             return Err(format!("{MANIFEST} is damaged: its checksum is wrong"));
         }
         let Version { format, mut needs, program } = serde_json::from_slice(bytes).map_err(damaged)?;
-        let known =
-            [NEEDS_ETCD, NEEDS_TENANTS, NEEDS_CHANGES, NEEDS_TTL, NEEDS_TTL_ORIGINS, NEEDS_ENCRYPTION];
+        let known = [
+            NEEDS_ETCD,
+            NEEDS_TENANTS,
+            NEEDS_CHANGES,
+            NEEDS_TAGS,
+            NEEDS_TTL,
+            NEEDS_TTL_ORIGINS,
+            NEEDS_ENCRYPTION,
+        ];
         needs.retain(|need| !known.contains(&need.as_str()));
         if format > FORMAT || !needs.is_empty() {
             let needs = [vec![format!("format {format}")], needs].concat().join(", ");

@@ -20,6 +20,7 @@ pub(crate) use placement::Placement;
 use quorate::env::clock::Clock;
 use quorate::error::{Error, Result};
 use quorate::types::access::{AccessCopy, AccessOverview, AccessTable};
+use quorate::types::job::{JobTag, TaggedPage};
 use quorate::types::key::Anchor;
 use quorate::types::keyspace::Definition;
 use quorate::types::limits::KeyspaceUsage;
@@ -77,6 +78,8 @@ pub(crate) struct State {
     pub(crate) versions: Vec<(Key, RequestId)>,
     /// All versions, deletions too.
     pub(crate) history: Vec<KeyVersion>,
+    /// The tags of the writes, by their timestamps.
+    pub(crate) tags: HashMap<Timestamp, JobTag>,
     /// The history before this timestamp is not kept.
     pub(crate) oldest: Timestamp,
     outcomes: HashMap<RequestId, WriteAnswer>,
@@ -145,6 +148,7 @@ impl Cluster {
             data: BTreeMap::new(),
             versions: Vec::new(),
             history: Vec::new(),
+            tags: HashMap::new(),
             oldest: Timestamp::ZERO,
             outcomes: HashMap::new(),
             timestamp: Timestamp::from_wall(START_MS),
@@ -477,7 +481,9 @@ impl State {
                 Ok(Response::Keys(KeyResponse::RaiseTimestamp(Box::new(readable))))
             }
             Request::Keys(KeyRequest::ReadChanges(wanted)) => {
-                Ok(Response::Keys(KeyResponse::ReadChanges(self.read_changes(&wanted)?)))
+                let page = self.read_changes(&wanted)?;
+                let tags = page.versions.iter().map_while(|it| self.tags.get(&it.version).copied()).collect();
+                Ok(Response::Keys(KeyResponse::ReadChanges(TaggedPage { page, tags })))
             }
             Request::Keys(KeyRequest::WatchShard(wanted)) => {
                 Ok(Response::Keys(KeyResponse::WatchShard(self.follow(&wanted))))
@@ -633,6 +639,7 @@ impl State {
             return outcome.clone();
         }
         self.tick();
+        self.tags.insert(self.timestamp, JobTag::of(write.id));
         let outcome = match &write.kind {
             WriteKind::Keys { .. } | WriteKind::WithRanges { .. } => self.apply_keys(write),
             WriteKind::Range { range, limit } => self.delete_range(range, *limit),

@@ -1,5 +1,6 @@
 //! Converts the messages of `cluster.proto`. Pure.
 
+use quorate_base::types::job::{JobTag, TaggedPage};
 use quorate_base::types::node::Member;
 use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor};
 use quorate_base::types::{ClusterId, Incarnation, Key, NodeId, ReplicaId, ShardId, Timestamp};
@@ -169,20 +170,23 @@ pub fn changes_request_out(wanted: ReadChanges, cluster: Option<ClusterId>) -> v
     }
 }
 
-pub fn changes_out(page: ChangesPage) -> v1::ReadChangesResponse {
+pub fn changes_out(TaggedPage { page, tags }: TaggedPage) -> v1::ReadChangesResponse {
     v1::ReadChangesResponse {
         versions: page.versions.into_iter().map(kv::encode_version).collect(),
         resume: page.rest.map(encode_range),
         resume_below: page.rest_below.unwrap_or_default().0,
+        tags: tags.into_iter().flat_map(|tag| tag.0).collect(),
     }
 }
 
-pub fn changes_of(response: v1::ReadChangesResponse) -> Result<ChangesPage> {
-    Ok(ChangesPage {
+pub fn changes_of(response: v1::ReadChangesResponse) -> Result<TaggedPage> {
+    let tags = response.tags.as_chunks::<{ JobTag::BYTES }>().0.iter().copied().map(JobTag).collect();
+    let page = ChangesPage {
         versions: response.versions.into_iter().map(kv::decode_version).collect(),
         rest: response.resume.map(|range| decode_range("resume", range)).transpose()?,
         rest_below: decode_optional_timestamp(response.resume_below),
-    })
+    };
+    Ok(TaggedPage { page, tags })
 }
 
 fn decode_optional_timestamp(timestamp: u64) -> Option<Timestamp> {

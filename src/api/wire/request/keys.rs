@@ -5,11 +5,11 @@ use std::num::NonZeroU64;
 use std::slice;
 use std::time::Duration;
 
+use quorate_base::types::job::TaggedPage;
 use quorate_base::types::key::Anchor;
 use quorate_base::types::keyspace::{KeyspaceName, etcd_range, outside_etcd};
 use quorate_base::types::read::{
-    ChangesPage, ConsistentSnapshot, HistoryPage, KeyHistory, ReadChanges, ReadRange, Scan, WatchShard,
-    WatchedShard,
+    ConsistentSnapshot, HistoryPage, KeyHistory, ReadChanges, ReadRange, Scan, WatchShard, WatchedShard,
 };
 use quorate_base::types::request::{
     Answered, KeyValue, KeyVersion, ReadKind, StoredValue, Write, WriteAnswer,
@@ -212,7 +212,7 @@ requests! {
     /// Writes or deletes keys.
     write: Write(write: Write) -> outcome: WriteAnswer, answered: Answered;
     /// Returns one page of the versions that were made in a span of time. Has stored keys.
-    read_changes: ReadChanges(wanted: ReadChanges) -> page: ChangesPage;
+    read_changes: ReadChanges(wanted: ReadChanges) -> page: TaggedPage;
     /// Returns one page of the versions of a key. The receiving node combines other requests, and never forwards this one.
     key_history: KeyHistory(wanted: KeyHistory) -> page: HistoryPage;
     /// Returns the next versions in a shard, or waits for them.

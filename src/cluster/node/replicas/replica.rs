@@ -11,14 +11,15 @@ use tracing::debug;
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::allowance::Allowance;
 use quorate_api::wire::request::{
-    BatchGet, ChangesPage, Channel, Confirmation, ConsistentSnapshot, Get, Page, ReadChanges, ReadRange,
-    ReadableShard, Scan,
+    BatchGet, Channel, Confirmation, ConsistentSnapshot, Get, Page, ReadChanges, ReadRange, ReadableShard,
+    Scan,
 };
 use quorate_api::wire::trace::{Kind, Span};
 use quorate_base::env::disk_reads::DiskReads;
 use quorate_base::env::tasks::{TaskSet, offload};
 use quorate_base::hlc::OBSERVE_AHEAD_MS_MAX;
 use quorate_base::injected::is_injected;
+use quorate_base::types::job::TaggedPage;
 use quorate_base::types::key::REQUEST_BYTES_MAX;
 use quorate_base::types::node::DiskSpace;
 use quorate_base::types::request::{Answered, KeyVersion, ReadKind, StoredValue};
@@ -348,15 +349,15 @@ impl Replica {
     }
 
     /// A page of versions. The range must be within the shard's range.
-    pub async fn changes(&self, wanted: ReadChanges) -> Result<ChangesPage> {
+    pub async fn changes(&self, wanted: ReadChanges) -> Result<TaggedPage> {
         self.wait_decided(Scope::Range(&wanted.range), wanted.up_to).await?;
         let (reader, start) = (self.reader().clone(), wanted.range.start.clone());
         let allowance = Allowance::current();
         let page = self.offload_read(move || reader.changes_within(&wanted, allowance.0)).await;
-        let page = page.map_err(|error| self.read_error(error))?;
-        let bytes = page.versions.iter().map(KeyVersion::bytes);
+        let tagged = page.map_err(|error| self.read_error(error))?;
+        let bytes = tagged.page.versions.iter().map(KeyVersion::bytes);
         self.load_counter().count(&start, bytes.sum());
-        Ok(page)
+        Ok(tagged)
     }
 
     /// Reads a page. If a write to its range is not decided, waits for it.

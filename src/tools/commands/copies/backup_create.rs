@@ -33,8 +33,8 @@ use crate::backup::chain::Backup;
 use crate::backup::continuation::NotContinued;
 use crate::backup::copier::{Copied, Copier, Node, PageRead};
 use crate::backup::manifest::{
-    FORMAT, MANIFEST, Manifest, NEEDS_CHANGES, NEEDS_ENCRYPTION, NEEDS_ETCD, NEEDS_TENANTS, NEEDS_TTL,
-    NEEDS_TTL_ORIGINS, Outside,
+    FORMAT, MANIFEST, Manifest, NEEDS_CHANGES, NEEDS_ENCRYPTION, NEEDS_ETCD, NEEDS_TAGS, NEEDS_TENANTS,
+    NEEDS_TTL, NEEDS_TTL_ORIGINS, Outside,
 };
 use crate::backup::reader::ReadError;
 use crate::backup::recovery::Recovery;
@@ -565,6 +565,7 @@ fn manifest(plan: Plan, copied: Copied, key: Option<String>) -> Manifest {
     needs.extend(previous.is_some().then(|| NEEDS_CHANGES.to_owned()));
     needs.extend(copied.has_ttls.then(|| NEEDS_TTL.to_owned()));
     needs.extend(copied.has_ttl_origins.then(|| NEEDS_TTL_ORIGINS.to_owned()));
+    needs.extend(copied.has_tags.then(|| NEEDS_TAGS.to_owned()));
     needs.extend(key.is_some().then(|| NEEDS_ENCRYPTION.to_owned()));
     Manifest {
         format: FORMAT,

@@ -289,14 +289,16 @@ class ReadChangesRequest(_message.Message):
     def __init__(self, range: _Optional[_Union[_kv_pb2.KeyRange, _Mapping]] = ..., after: _Optional[int] = ..., up_to: _Optional[int] = ..., below: _Optional[int] = ..., cluster_id: _Optional[bytes] = ...) -> None: ...
 
 class ReadChangesResponse(_message.Message):
-    __slots__ = ("versions", "resume", "resume_below")
+    __slots__ = ("versions", "resume", "resume_below", "tags")
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
     RESUME_FIELD_NUMBER: _ClassVar[int]
     RESUME_BELOW_FIELD_NUMBER: _ClassVar[int]
+    TAGS_FIELD_NUMBER: _ClassVar[int]
     versions: _containers.RepeatedCompositeFieldContainer[_kv_pb2.KeyVersion]
     resume: _kv_pb2.KeyRange
     resume_below: int
-    def __init__(self, versions: _Optional[_Iterable[_Union[_kv_pb2.KeyVersion, _Mapping]]] = ..., resume: _Optional[_Union[_kv_pb2.KeyRange, _Mapping]] = ..., resume_below: _Optional[int] = ...) -> None: ...
+    tags: bytes
+    def __init__(self, versions: _Optional[_Iterable[_Union[_kv_pb2.KeyVersion, _Mapping]]] = ..., resume: _Optional[_Union[_kv_pb2.KeyRange, _Mapping]] = ..., resume_below: _Optional[int] = ..., tags: _Optional[bytes] = ...) -> None: ...
 
 class RecoverRequest(_message.Message):
     __slots__ = ("cluster_id", "lost", "plan", "accept_loss", "running", "suspend_users")
