@@ -198,7 +198,6 @@ async fn an_import_that_gets_sigterm_prints_its_undo() {
     let mut import = import.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut input = import.stdin.take().unwrap();
 
-    // The second write begins after the answer to the first one.
     for key in ["a", "b"] {
         input.write_all(format!("{{\"key\":\"{key}\",\"value\":\"1\"}}\n").as_bytes()).await.unwrap();
         let scan = format!("scan --prefix {key}");

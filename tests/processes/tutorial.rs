@@ -47,17 +47,15 @@ impl Terminal {
         self.output().split_off(before)
     }
 
-    /// The last number that was printed after this text.
+    /// The last number or job that was printed after this text.
     fn numbers_after(&self, text: &str) -> String {
         let output = self.output();
         output
             .rsplit_once(text)
             .map_or("", |(_, rest)| rest)
             .chars()
-            .take_while(|letter| letter.is_ascii_digit() || *letter == ',')
-            .collect::<String>()
-            .trim_end_matches(',')
-            .to_owned()
+            .take_while(|letter| letter.is_ascii_hexdigit() || *letter == '-')
+            .collect()
     }
 
     async fn interrupt(mut self) {
@@ -107,7 +105,7 @@ async fn the_commands_of_the_tutorial_print_what_it_shows() {
         } else {
             let commands = commands
                 .replace("PID", &first.numbers_after("pid "))
-                .replace("VERSIONS", &second.numbers_after("--undo-delete "));
+                .replace("JOB", &second.numbers_after("--undo "));
             second.run(&format!("{commands}echo {END}\n"), END).await
         };
         check(&printed, blocks(text, "text")[0]);

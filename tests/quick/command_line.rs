@@ -10,6 +10,7 @@ mod beside;
 mod encrypted;
 mod incremental;
 mod interruptions;
+mod jobs;
 mod loads;
 mod moments;
 mod place;
@@ -93,7 +94,7 @@ impl Write for Shared {
 }
 
 fn ids() -> RequestIds {
-    static COUNT: AtomicU64 = AtomicU64::new(0);
+    static COUNT: AtomicU64 = AtomicU64::new(1);
     RequestIds::new(
         || START_MS,
         || {
@@ -394,14 +395,11 @@ async fn delete_removes_a_key_or_a_range_and_prints_the_number_of_keys() {
     assert_eq!(run_command(&cluster, &["delete", "q"]).await.out(), "deleted 1\n");
     assert_eq!(run_command(&cluster, &["delete", "q"]).await.out(), "nothing changed\n");
     let result = run_command(&cluster, &["delete", "--prefix", "p/", "-o", "json"]).await;
-    let undo = format!(
-        "{PINNED} revert --prefix p/ --undo-delete 111411200000002507,111411200000002509,111411200000002511"
-    );
     let printed = result.json();
-    let (_, steps) = printed["undo"].as_str().unwrap().split_once(" --steps ").unwrap();
-    std::fs::remove_file(steps).unwrap();
-    let undo = format!("{undo} --steps {steps}");
-    assert_eq!(printed, json!({ "deleted": 2_500, "before": "111411200000002506", "undo": undo }));
+    let undo = printed["undo"].as_str().unwrap();
+    assert!(undo.starts_with(&format!("{PINNED} revert --prefix p/ --undo ")), "{undo}");
+    let before = (cluster.state().history[2_503].version.0 - 1).to_string();
+    assert_eq!(printed, json!({ "deleted": 2_500, "before": before, "undo": undo }));
     assert!(cluster.state().data.is_empty());
 }
 
@@ -529,10 +527,8 @@ async fn an_import_from_standard_input_stops_at_an_invalid_line_and_can_resume_t
     all[149] = "no JSON".to_string();
     let result = run_with_stdin(&cluster, &["import", "-"], all.join("\n").as_bytes()).await;
     assert_eq!(result.code, 3);
-    let end = format!(
-        "149 records were stored; to continue: {PINNED} import - --began-after 111411200000000001 --from-line 150\n"
-    );
-    assert!(result.err.ends_with(&end), "{}", result.err);
+    let advice = format!("149 records were stored; to continue: {PINNED} import - --job ");
+    assert!(result.err.contains(&advice) && result.err.ends_with(" --from-line 150\n"), "{}", result.err);
     all[149] = lines(150)[149].clone();
     let words = ["import", "-", "--from-line", "150"];
     let result = run_with_stdin(&cluster, &words, all.join("\n").as_bytes()).await;
@@ -1448,7 +1444,7 @@ async fn interrupted_commands_report_how_much_is_done() {
     assert!(code == Some(0) && out.contains("P99 MS"), "{out}{err}");
     served.cluster.state().every_write = Some(Fault::Hang);
     let (code, _, err) = interrupted(&["delete", "--all"], "write", 1).await;
-    assert!(code == Some(1) && err.starts_with("error: after 0 keys were deleted"), "{err}");
+    assert!(code == Some(1) && err.contains("\nerror: after 0 keys were deleted"), "{err}");
     served.end().await;
 }
 

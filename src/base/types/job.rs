@@ -3,12 +3,14 @@
 //! A *job* is a command with many writes, such as an import. All its request ids end with the same 48 bits, and each stored
 //! version has its request id. The ids of other writes have random bits there.
 
+use serde::{Deserialize, Serialize};
+
 use crate::types::RequestId;
 use crate::types::read::ChangesPage;
 use crate::types::request::KeyVersion;
 
 /// The end of a request id.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobTag(pub [u8; JobTag::BYTES]);
 
 impl JobTag {

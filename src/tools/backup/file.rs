@@ -137,7 +137,7 @@ impl FileWriter {
             (value.unwrap_or_default(), ttl.map(|ttl| ttl.to_bytes().collect()).unwrap_or_default());
         self.records += 1;
         self.longest_key = self.longest_key.max(key.len());
-        let bytes = key.len() + value.len() + RECORD_BYTES;
+        let bytes = key.len() + value.len() + RECORD_BYTES + tag.map_or(0, |_| JobTag::BYTES);
         if self.batch_bytes + bytes > BATCH_BYTES_MAX {
             self.end_batch();
         }

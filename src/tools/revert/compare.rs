@@ -89,18 +89,18 @@ pub async fn compare<E: From<io::Error>>(
 }
 
 /// Reads batches of records in key order, one record at a time.
-pub(super) struct Records<S> {
+pub struct Records<S> {
     /// `None` after its end.
     batches: Option<S>,
     batch: vec::IntoIter<KeyVersion>,
 }
 
 impl<E, S: Stream<Item = Result<Vec<KeyVersion>, E>> + Unpin> Records<S> {
-    pub(super) fn of(batches: S) -> Records<S> {
+    pub fn of(batches: S) -> Records<S> {
         Records { batches: Some(batches), batch: Vec::new().into_iter() }
     }
 
-    pub(super) async fn next_key(&mut self) -> Result<Option<Key>, E> {
+    async fn next_key(&mut self) -> Result<Option<Key>, E> {
         while self.batch.as_slice().is_empty()
             && let Some(batches) = &mut self.batches
         {
@@ -112,8 +112,13 @@ impl<E, S: Stream<Item = Result<Vec<KeyVersion>, E>> + Unpin> Records<S> {
         Ok(self.batch.as_slice().first().map(|record| record.key.clone()))
     }
 
+    /// Whether [`Records::seek`] needs no further batch for this key.
+    pub fn has_read_up_to(&self, key: &Key) -> bool {
+        self.batches.is_none() || self.batch.as_slice().last().is_some_and(|last| last.key >= key)
+    }
+
     /// Drops the records of lower keys, and takes the next one of this key.
-    pub(super) async fn seek(&mut self, key: &Key) -> Result<Option<KeyVersion>, E> {
+    pub async fn seek(&mut self, key: &Key) -> Result<Option<KeyVersion>, E> {
         while self.next_key().await?.is_some_and(|next| next < key) {
             self.batch.next();
         }

@@ -37,7 +37,7 @@ pub enum Omission {
     MayBeLock,
     /// It is absent, and the time to live of its earlier value is over.
     Expired,
-    /// Its last change is not a part of the mistake that is undone.
+    /// Its last change is not a write of the job that is undone.
     OtherWrite,
 }
 

@@ -3,13 +3,12 @@
 //! [`compare()`] reads both states in key order, and keeps the differences in a [`Plan`]. [`Writer`] then changes each key on the
 //! condition that it is still as it was compared. All keys are stored keys, so hash keyspaces need nothing special.
 //!
-//! [`trace()`] makes a plan from the history instead, to undo one [`Mistake`] and no other write.
+//! [`trace()`] makes a plan from the history instead, to undo one job and no other write.
 //!
 //! `import --sync` is a revert to the state in its input, which [`Sorter`] brings into key order.
 
 mod difference;
-mod steps;
-mod mistake;
+mod key_trace;
 mod disk_reserve;
 mod spool;
 mod plan;
@@ -18,12 +17,10 @@ mod compare;
 mod trace;
 mod writer;
 
-pub use compare::{Comparison, LeftOut, compare, state_at};
+pub use compare::{Comparison, LeftOut, Records, compare, state_at};
 pub use difference::{Action, Counts, Difference, Omission, Planned, Rules, sync_difference};
 pub use disk_reserve::reserve_bytes;
-pub use mistake::{ImportedRecords, Mistake, Versions};
 pub use plan::Plan;
-pub use sorter::{SortedRecords, Sorter};
-pub use steps::{DeletionStep, DeletionSteps};
+pub use sorter::Sorter;
 pub use trace::{changes, trace};
 pub use writer::{Reverted, Writer};

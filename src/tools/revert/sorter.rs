@@ -1,4 +1,4 @@
-//! Sorts records by key in a temporary file, and keeps the last one of each key.
+//! Sorts records in a temporary file: keys rise, and the versions of a key fall. Of equal ones, the last is kept.
 //!
 //! Records are sorted in memory in runs. The merge holds one batch of each run.
 
@@ -6,8 +6,11 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::{io, mem, vec};
+use std::{io, iter, mem, vec};
 
+use serde::{Deserialize, Serialize};
+
+use quorate_base::types::job::{JobTag, TaggedVersion};
 use quorate_base::types::request::KeyVersion;
 use quorate_base::types::{Key, Timestamp, Ttl, Value};
 
@@ -18,7 +21,16 @@ const RUN_BYTES: usize = 48 * 1024 * 1024;
 /// A run has about so many batches.
 const RUN_BATCHES: usize = 512;
 
-type Row = (Key, Value, Option<Ttl>);
+/// The place of a record in the order.
+type Position = (Key, Reverse<Timestamp>);
+
+#[derive(Serialize, Deserialize)]
+struct Row {
+    position: Position,
+    value: Option<Value>,
+    ttl: Option<Ttl>,
+    tag: Option<JobTag>,
+}
 
 pub struct Sorter {
     spool: Spool<Row>,
@@ -41,26 +53,45 @@ impl Sorter {
         }
     }
 
+    /// Adds a record of an import. Its version is `MAX`, so that its time to live begins when it is stored.
     pub fn add(&mut self, key: Key, value: Value, ttl: Option<Ttl>) -> io::Result<()> {
-        let row = (key, value, ttl);
+        self.push(Row { position: (key, Reverse(Timestamp::MAX)), value: Some(value), ttl, tag: None })
+    }
+
+    pub fn add_change(&mut self, TaggedVersion { version, tag }: TaggedVersion) -> io::Result<()> {
+        // Copies, because a key or a value keeps the whole page in memory that it was read with.
+        let position = (Key::copy_from_slice(&version.key), Reverse(version.version));
+        self.push(Row {
+            position,
+            value: version.value.as_deref().map(Value::copy_from_slice),
+            ttl: version.ttl,
+            tag,
+        })
+    }
+
+    fn push(&mut self, row: Row) -> io::Result<()> {
         self.run_bytes += memory_of(&row);
         self.run.push(row);
         if self.run_bytes >= self.run_bytes_max { self.end_run() } else { Ok(()) }
     }
 
-    pub fn into_sorted(mut self) -> io::Result<SortedRecords> {
+    pub fn into_sorted(self) -> io::Result<impl Iterator<Item = io::Result<KeyVersion>>> {
+        Ok(self.into_changes()?.map(|change| Ok(change?.version)))
+    }
+
+    pub fn into_changes(mut self) -> io::Result<impl Iterator<Item = io::Result<TaggedVersion>>> {
         self.end_run()?;
         let runs =
             self.runs.into_iter().map(|batches| Run { batches, rows: Vec::new().into_iter() }).collect();
 
-        let mut sorted = SortedRecords { spool: self.spool, runs, next_keys: BinaryHeap::new() };
+        let mut sorted = SortedRecords { spool: self.spool, runs, next_rows: BinaryHeap::new() };
         (0..sorted.runs.len()).try_for_each(|number| sorted.queue(number))?;
-        Ok(sorted)
+        Ok(iter::from_fn(move || sorted.take_next().transpose()))
     }
 
     fn end_run(&mut self) -> io::Result<()> {
         // The sort is stable, so the records of a key keep their order.
-        self.run.sort_by(|one, other| one.0.cmp(&other.0));
+        self.run.sort_by(|one, other| one.position.cmp(&other.position));
         self.run_bytes = 0;
 
         let first = self.spool.batch_count();
@@ -84,16 +115,16 @@ impl Sorter {
 }
 
 /// The sort needs a second place for each row.
-fn memory_of((key, value, _): &Row) -> usize {
-    key.len() + value.len() + 2 * size_of::<Row>()
+fn memory_of(row: &Row) -> usize {
+    row.position.0.len() + row.value.as_ref().map_or(0, Value::len) + 2 * size_of::<Row>()
 }
 
-/// Yields the last record of each key, in key order. Its version is `MAX`, so that its time to live begins when it is stored.
-pub struct SortedRecords {
+/// Merges the runs.
+struct SortedRecords {
     spool: Spool<Row>,
     runs: Vec<Run>,
-    /// The next key of each run that has one, and the number of the run.
-    next_keys: BinaryHeap<Reverse<(Key, usize)>>,
+    /// The next position of each run that has one, and the number of the run.
+    next_rows: BinaryHeap<Reverse<(Position, usize)>>,
 }
 
 struct Run {
@@ -103,13 +134,15 @@ struct Run {
 }
 
 impl SortedRecords {
-    fn take_next(&mut self) -> io::Result<Option<KeyVersion>> {
-        while let Some(Reverse((_, number))) = self.next_keys.pop() {
-            let (key, value, ttl) = self.runs[number].rows.next().expect("a queued run has a row");
+    fn take_next(&mut self) -> io::Result<Option<TaggedVersion>> {
+        while let Some(Reverse((_, number))) = self.next_rows.pop() {
+            let Row { position, value, ttl, tag } =
+                self.runs[number].rows.next().expect("a queued run has a row");
             self.queue(number)?;
 
-            if self.next_keys.peek().is_none_or(|Reverse((next, _))| *next != key) {
-                return Ok(Some(KeyVersion { key, value: Some(value), version: Timestamp::MAX, ttl }));
+            if self.next_rows.peek().is_none_or(|Reverse((next, _))| *next != position) {
+                let (key, Reverse(version)) = position;
+                return Ok(Some(TaggedVersion { version: KeyVersion { key, value, version, ttl }, tag }));
             }
         }
         Ok(None)
@@ -123,16 +156,8 @@ impl SortedRecords {
             run.rows = self.spool.read(batch)?.into_iter();
         }
 
-        self.next_keys.extend(run.rows.as_slice().first().map(|(key, ..)| Reverse((key.clone(), number))));
+        self.next_rows.extend(run.rows.as_slice().first().map(|row| Reverse((row.position.clone(), number))));
         Ok(())
-    }
-}
-
-impl Iterator for SortedRecords {
-    type Item = io::Result<KeyVersion>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        self.take_next().transpose()
     }
 }
 

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use quorate_api::error::Result;
 use quorate_api::wire::request::ReadChanges;
+use quorate_base::types::job::JobTag;
 use quorate_base::types::request::{Condition, Operation};
 use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_client::kv::{ReadOptions, WriteOptions};
@@ -52,9 +53,13 @@ impl Writer {
         self.unchanged_since
     }
 
-    /// Also skips the keys that have changed after this timestamp.
-    pub fn skip_changes_after(&mut self, timestamp: Timestamp) {
-        self.unchanged_since = self.unchanged_since.min(timestamp);
+    /// Gives all further writes the tag of a job.
+    pub fn set_job(&mut self, tag: JobTag) {
+        self.kv = self.kv.for_job(tag);
+    }
+
+    pub fn kv(&self) -> &Kv {
+        &self.kv
     }
 
     /// Whether changes from before the comparison make it skip keys too.

@@ -15,8 +15,8 @@ async fn a_restored_cluster_refuses_each_printed_command_with_a_position() {
         ("export --prefix k", "to get the remaining records"),
         ("import -", "to continue"),
         ("import -", "to undo the import"),
-        ("delete --prefix k000", "to get them back"),
-        ("revert k0001 --to BEFORE --yes", "to undo this"),
+        ("delete --prefix k000", "to undo the deletion"),
+        ("revert k0001 --to BEFORE --yes", "to undo the revert"),
         ("watch k0001 --after BEFORE --limit 1", "to continue"),
     ] {
         let cluster = Cluster::new();

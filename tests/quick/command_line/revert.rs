@@ -97,7 +97,7 @@ async fn a_range_deletion_names_the_command_that_undoes_only_the_deletion() {
         cluster.store(key, "client");
         expected.insert(key.into(), "client".into());
     }
-    run_advice(&cluster, &format!("{} --yes", deleted.err.trim()), "revert").await;
+    run_advice(&cluster, &format!("{} --yes", deleted.err.lines().next().unwrap()), "revert").await;
     assert_eq!(values(&cluster), expected);
 }
 

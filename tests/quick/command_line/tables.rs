@@ -167,7 +167,7 @@ async fn the_undo_of_a_cut_off_array_takes_back_its_first_records() {
     let stopped = run_with_stdin(&cluster, &["import", "-"], cut.as_bytes()).await;
     assert_eq!(texts(&cluster), ["a new"]);
 
-    run_words(&cluster, &printed_command(&stopped.err, "to undo").unwrap(), &["--yes"], cut).await;
+    run_words(&cluster, &printed_command(&stopped.err, "to undo").unwrap(), &["--yes"], "").await;
     assert_eq!(texts(&cluster), ["a old"]);
 }
 
@@ -231,6 +231,8 @@ async fn a_sync_that_would_delete_more_than_its_limit_writes_nothing() {
 #[tokio::test]
 async fn a_sync_asks_at_a_terminal_before_it_deletes() {
     let (cluster, file) = (catalog(), InputFile::new(&table(11..40)));
+    let question = "would delete p/10\nheader in line 1 with 2 columns, 0 lines skipped, 0 cells with several lines\n\
+        the input lacks 1 of 30 keys. Delete them?";
     for (answer, keys_left) in [("\n", 31), ("y\n", 30)] {
         let words = ["quorate", "--endpoints", "n1:7400", "import", &file.path()];
         let cli = cli::parse(words.iter().chain(&SYNC[..6]).map(Into::into).collect()).unwrap();
@@ -241,11 +243,7 @@ async fn a_sync_asks_at_a_terminal_before_it_deletes() {
         environment.stdin_is_terminal = true;
 
         let is_done = cli::run(cli, environment).await.is_ok();
-        assert!(
-            err.text().contains("would delete p/10\nthe input lacks 1 of 30 keys. Delete"),
-            "{}",
-            err.text()
-        );
+        assert!(err.text().starts_with(question), "{}", err.text());
         assert_eq!((is_done, texts(&cluster).len()), (keys_left == 30, keys_left));
     }
 }
@@ -325,7 +323,7 @@ async fn a_sync_and_its_undo_keep_what_a_client_has_written_since_the_start() {
     assert!(code == 1 && out.text().starts_with(expected), "{}{err}", out.text());
 
     run_command(&cluster, &["delete", "p/new"]).await;
-    run_words(&cluster, &printed_command(&err, "to undo").unwrap(), &["--yes"], &rows).await;
+    run_words(&cluster, &printed_command(&err, "to undo").unwrap(), &["--yes"], "").await;
     let expected = catalog();
     ["p/10", "p/20"].into_iter().for_each(|key| expected.store(key, "client"));
     assert_eq!(texts(&cluster), texts(&expected));

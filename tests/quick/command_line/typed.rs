@@ -75,7 +75,8 @@ async fn deleting_an_escaped_line_of_ls_names_the_command_that_works() {
     for line in run_line(&cluster, "ls").await.out().lines() {
         let option = if line.ends_with('/') { " --prefix" } else { "" };
         let result = run_line(&cluster, &format!("delete{option} {line}")).await;
-        assert!(result.code == 0 && result.err.starts_with("warning: "), "{line}: {}", result.err);
+        let has_warning = result.err.lines().last().is_some_and(|last| last.starts_with("warning: "));
+        assert!(result.code == 0 && has_warning, "{line}: {}", result.err);
 
         let advised = &result.err[result.err.find("delete --hex").unwrap()..];
         assert_eq!(run_line(&cluster, advised.trim_end()).await.out(), "deleted 1\n", "{advised}");

@@ -1,4 +1,4 @@
-//! The commands that `delete` and `import` print undo these, and keep the writes of other clients.
+//! The commands that `delete`, `import` and `revert` print undo these, and keep the writes of other clients.
 
 use super::place::{Place, Values};
 use super::*;
@@ -36,7 +36,7 @@ pub(super) async fn run_words(
     run_with_stdin(cluster, &words, input.as_bytes()).await
 }
 
-fn jsonl(records: &[(&str, &str)]) -> String {
+pub(super) fn jsonl(records: &[(&str, &str)]) -> String {
     records.iter().map(|(key, value)| json!({ "key": key, "value": value }).to_string() + "\n").collect()
 }
 
@@ -130,22 +130,6 @@ impl Workload {
         }
     }
 
-    /// Leaves the history only in backups. Keys that are absent or have a value of the mistake then get their `initial` state.
-    async fn lose_history(&mut self, place: &Place, initial: &Values, selected: &[String]) {
-        place.create(&self.cluster, &["--incremental"]).await;
-        let oldest = self.cluster.state().timestamp;
-        self.cluster.state().oldest = oldest;
-
-        let found = values(&self.cluster);
-        for key in selected {
-            let key = self.stored(key).to_vec();
-            if found.get(&key).is_none_or(|value| value.starts_with(b"bad")) {
-                self.model.remove(&key);
-                self.model.extend(initial.get(&key).map(|value| (key, value.clone())));
-            }
-        }
-    }
-
     /// The action that each stored key needs to be as in the model.
     fn needed_actions(&self) -> BTreeMap<Key, Json> {
         let found = values(&self.cluster);
@@ -160,37 +144,36 @@ impl Workload {
     }
 }
 
+/// Leaves the history up to now only in backups.
+async fn move_history(cluster: &Cluster, place: &Place) {
+    place.create(cluster, &["--incremental"]).await;
+    let newest = place.listed(cluster).await.pop().unwrap();
+    cluster.state().oldest = Timestamp(newest["timestamp"].as_str().unwrap().parse().unwrap());
+}
+
 async fn undo_a_random_mistake(seed: u64, file: &str, backups: Option<&Place>) {
     let mut workload = Workload::start(seed).await;
-    let initial = workload.model.clone();
     if let Some(place) = backups {
         place.create(&workload.cluster, &[]).await;
     }
 
-    let mut keys: Vec<String> = (0..30).map(|_| workload.random_key()).collect();
     let input: String =
-        keys.iter().enumerate().map(|(line, key)| jsonl(&[(key.as_str(), &format!("bad {line}"))])).collect();
+        (0..30).map(|line| jsonl(&[(&workload.random_key(), &format!("bad {line}"))])).collect();
     std::fs::write(file, &input).unwrap();
     let printed = workload.make_mistake(file, &input).await;
-    workload.write_as_clients(15);
+    std::fs::remove_file(file).unwrap();
 
-    let undo = printed_command(&printed, "to get them back").or(printed_command(&printed, "to undo"));
-    let mut undo = undo.unwrap_or_else(|| panic!("seed {seed}: {printed}"));
-    // An import that is interrupted during a write does not know its last version.
-    if let Some(until) = undo.iter().position(|word| word == "--until")
-        && workload.random.random_bool(0.5)
-    {
-        undo.drain(until..until + 2);
-    }
-    if let Some(place) = backups {
-        if printed.contains("--undo-delete") {
-            keys = (0..KEYS).map(|number| format!("{PREFIX}{number:02}")).collect();
+    let mut undo = printed_command(&printed, "to undo").unwrap_or_else(|| panic!("seed {seed}: {printed}"));
+    for _ in 0..2 {
+        workload.write_as_clients(8);
+        if let Some(place) = backups {
+            move_history(&workload.cluster, place).await;
         }
-        workload.lose_history(place, &initial, &keys).await;
-        undo.push(format!("--backups={}", place.path()));
     }
+    workload.write_as_clients(8);
+    undo.extend(backups.map(|place| format!("--backups={}", place.path())));
 
-    let preview = run_words(&workload.cluster, &undo, &["--dry-run", "-o", "json"], &input).await;
+    let preview = run_words(&workload.cluster, &undo, &["--dry-run", "-o", "json"], "").await;
     assert_eq!(preview.code, 0, "seed {seed}: {undo:?}: {}", preview.err);
 
     let mut lines = preview.json_lines();
@@ -199,10 +182,13 @@ async fn undo_a_random_mistake(seed: u64, file: &str, backups: Option<&Place>) {
         lines.iter().map(|line| (workload.stored(line["key"].as_str().unwrap()), line["action"].clone()));
     assert_eq!(BTreeMap::from_iter(listed), workload.needed_actions(), "seed {seed}: {undo:?}");
 
-    let run = run_words(&workload.cluster, &undo, &["--yes", "-o", "json"], &input).await;
+    let run = run_words(&workload.cluster, &undo, &["--yes", "-o", "json"], "").await;
     assert_eq!(run.code, 0, "seed {seed}: {undo:?}: {}", run.err);
     assert_eq!(workload.needed_actions(), BTreeMap::new(), "seed {seed}: {undo:?}");
     totals["before"] = run.json()["before"].clone();
+    if let Some(undo) = run.json().get("undo") {
+        totals["undo"] = undo.clone();
+    }
     assert_eq!(run.json(), totals, "seed {seed}: {undo:?}");
 }
 
@@ -215,34 +201,7 @@ async fn the_printed_command_leaves_exactly_the_writes_of_other_clients() {
 }
 
 #[tokio::test]
-async fn the_undo_of_a_deletion_with_many_steps_is_short_and_exact() {
-    for seed in 0..SEEDS {
-        let mut workload = Workload::start(seed).await;
-        workload.write_as_clients(10 * KEYS);
-        for number in (0..KEYS).filter(|number| number % 7 != 5) {
-            workload.cluster.split(workload.stored(&format!("{PREFIX}{number:02}")));
-        }
-        let mut words = vec!["delete".to_owned(), format!("--prefix={PREFIX}")];
-        words.extend(workload.keyspace.iter().map(|keyspace| format!("--keyspace={}", keyspace.name)));
-        let printed = workload.run_among_clients(&words, "").await;
-
-        let undo = printed_command(&printed, "to get them back").unwrap();
-        assert!(undo.concat().len() < 400, "seed {seed}: {undo:?}");
-        let run = run_words(&workload.cluster, &undo, &["--yes"], "").await;
-        assert_eq!((run.code, workload.needed_actions()), (0, BTreeMap::new()), "seed {seed}: {undo:?}");
-
-        if let [.., option, file] = &undo[..]
-            && option == "--steps"
-        {
-            std::fs::remove_file(file).unwrap();
-            let refused = run_words(&workload.cluster, &undo, &["--yes"], "").await;
-            assert!(refused.code == 3 && refused.err.contains("leave out --steps"), "{}", refused.err);
-        }
-    }
-}
-
-#[tokio::test]
-async fn the_printed_command_keeps_later_puts_when_it_needs_backups() {
+async fn the_printed_command_is_as_exact_when_it_needs_backups() {
     for seed in 0..SEEDS {
         let place = Place::new();
         undo_a_random_mistake(seed, &place.file("bad.jsonl"), Some(&place)).await;
@@ -250,35 +209,88 @@ async fn the_printed_command_keeps_later_puts_when_it_needs_backups() {
 }
 
 #[tokio::test]
-async fn the_undo_of_an_import_names_later_writes_and_needs_the_same_input_and_a_source() {
+async fn an_undo_revives_no_key_that_a_client_has_created_and_deleted_and_refuses_any_gap() {
     let cluster = Cluster::new();
     let place = Place::new();
-    cluster.store("a", "right");
+    ["u/1", "u/2"].into_iter().for_each(|key| cluster.store(key, "old"));
     place.create(&cluster, &[]).await;
-    let input = jsonl(&[("a", "bad"), ("c", "bad")]);
-    let imported = run_with_stdin(&cluster, &["import", "-"], input.as_bytes()).await;
-    let undo = printed_command(&imported.err, "pipe the same input").unwrap();
-    cluster.store("b", "client");
-    cluster.store("c", "client");
+    let undo =
+        printed_command(&run_command(&cluster, &["delete", "--prefix", "u/"]).await.err, "to undo").unwrap();
+    let with_backups = ["--yes", "--backups", place.path()];
+    let refused = async |more: &[&str], code, reason: &str| {
+        let result = run_words(&cluster, &undo, more, "").await;
+        assert!(result.code == code && result.err.contains(reason), "{result:?}");
+        assert_eq!(values(&cluster), Values::new());
+    };
 
-    let preview = run_words(&cluster, &undo, &["--dry-run"], &input).await;
-    assert_eq!(preview.err, "left out c, which another write has changed\n");
-    assert!(preview.out().contains("left out: 1 key that other writes have changed"), "{}", preview.out());
-    assert_eq!(run_words(&cluster, &undo, &["--yes"], "").await.code, 3);
-    assert_eq!(run_words(&cluster, &undo, &["--yes"], &jsonl(&[("a", "edited")])).await.code, 4);
+    let tags = std::mem::take(&mut cluster.state().tags);
+    refused(&["--yes"], 3, "a node runs Quorate 0.11.0").await;
+    let (untagged, _) = place.create(&cluster, &["--incremental"]).await;
+    cluster.state().tags = tags;
+    cluster.store("u/2", "again");
+    run_command(&cluster, &["delete", "u/2"]).await;
+    let (after_untagged, _) = place.create(&cluster, &["--incremental"]).await;
+    let newest = cluster.state().history.last().unwrap().version;
+    cluster.state().oldest = newest;
+    refused(&["--yes"], 4, "add --backups").await;
+    refused(&with_backups, 3, "was made with Quorate 0.11.0").await;
 
-    place.create(&cluster, &["--incremental"]).await;
-    let oldest = cluster.state().timestamp;
-    cluster.state().oldest = oldest;
-    assert_eq!(run_words(&cluster, &undo, &["--yes"], &input).await.code, 4);
+    std::fs::remove_dir_all(place.folder(&cluster, &untagged)).unwrap();
+    refused(&with_backups, 3, "have all changes from").await;
 
-    let late = run_words(&cluster, &undo, &["--yes", "--backups", place.path()], &input).await;
-    assert!(
-        late.code == 0 && late.err.contains("left out c") && late.err.contains("warning"),
-        "{}",
-        late.err
+    std::fs::remove_dir_all(place.folder(&cluster, &after_untagged)).unwrap();
+    cluster.state().oldest = Timestamp::ZERO;
+    move_history(&cluster, &place).await;
+    let backed_up = cluster.state().oldest;
+    cluster.state().oldest = backed_up.plus(1);
+    refused(&with_backups, 3, "since the last backup").await;
+
+    cluster.state().oldest = backed_up;
+    let own_timeline = std::mem::replace(&mut cluster.state().timeline, "2:99".parse().unwrap());
+    refused(&with_backups, 3, "have all changes from").await;
+
+    cluster.state().timeline = own_timeline;
+    let undone = run_words(&cluster, &undo, &with_backups, "").await;
+    assert_eq!(
+        Vec::from_iter(values(&cluster).into_keys()),
+        [b"u/1"],
+        "an undo has revived a key: {undone:?}"
     );
-    assert_eq!(Vec::from_iter(values(&cluster).into_values()), [&b"right"[..], b"client", b"client"]);
+    assert!(undone.code == 0 && undone.err.contains("left out u/2, which another write"), "{undone:?}");
+}
+
+#[tokio::test]
+async fn an_undo_finds_the_writes_in_a_shard_whose_clock_is_slower_also_in_a_new_cluster() {
+    for oldest_ms in [0, START_MS - 2_345] {
+        let cluster = Cluster::new();
+        cluster.state().timestamp = Timestamp::from_wall(START_MS - 2_345);
+        cluster.state().oldest = Timestamp::from_wall(oldest_ms);
+        cluster.store("a", "old");
+
+        // The start is from a clock that is ahead of the one that gives the versions.
+        let job = format!("{}-0123456789ab", Timestamp::from_wall(START_MS).0);
+        run_command(&cluster, &["delete", "--all", "--job", &job]).await;
+        cluster.state().timestamp = Timestamp::from_wall(START_MS + 1);
+
+        let undone = run_command(&cluster, &["revert", "--undo", &job, "--yes"]).await;
+        assert_eq!(values(&cluster).len(), 1, "{undone:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_failure_in_json_has_the_undo() {
+    let cluster = Cluster::new();
+    cluster.split("m");
+    ["a", "x"].into_iter().for_each(|key| cluster.store(key, "old"));
+    cluster.state().puts_left = Some(1);
+
+    let failed = run_command(&cluster, &["delete", "--all", "-o", "json"]).await;
+    let error: Json = serde_json::from_str(&failed.err).unwrap();
+    cluster.state().puts_left = None;
+    assert_eq!(values(&cluster).len(), 1);
+
+    run_words(&cluster, &printed_command(error["undo"].as_str().unwrap(), "").unwrap(), &["--yes"], "").await;
+    assert_eq!(values(&cluster).len(), 2);
 }
 
 #[tokio::test]

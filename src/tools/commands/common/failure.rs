@@ -39,6 +39,8 @@ pub struct Failure {
     pub effect: Option<Effect>,
     /// When to retry; `None` if unknown.
     pub retry: Option<Retry>,
+    /// The command that undoes what was written before the failure.
+    pub undo: Option<Box<str>>,
 }
 
 impl Failure {
@@ -57,6 +59,7 @@ impl Failure {
             },
             effect: None,
             retry: None,
+            undo: None,
         }
     }
 
@@ -145,6 +148,7 @@ impl Failure {
         let mut object =
             error_object(self.message.as_deref(), self.kind, (self.effect, self.retry), self.request);
         object.insert("exit_code".into(), self.exit_code.into());
+        object.extend(self.undo.as_deref().map(|undo| ("undo".into(), undo.into())));
         object.into()
     }
 }
@@ -191,6 +195,7 @@ impl From<Error> for Failure {
             kind: status::reason(&error),
             effect: Some(error.effect()),
             retry: Some(retry_after(&error)),
+            undo: None,
         }
     }
 }

@@ -10,6 +10,7 @@ pub mod records;
 pub mod environment;
 pub mod progress;
 pub mod context;
+pub mod job;
 pub mod waiting;
 pub(crate) mod copy_progress;
 pub(crate) mod moment;

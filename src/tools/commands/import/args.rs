@@ -4,12 +4,11 @@ use std::path::Path;
 
 use clap::Args;
 
-use quorate_base::types::Timestamp;
 use quorate_base::types::command::shell_word;
 use quorate_base::types::keyspace::KeyspaceName;
 
 use crate::commands::common::context::Context;
-use crate::commands::common::text;
+use crate::commands::common::job::{Job, JobArgs, Undo};
 use crate::commands::copies::reading::advice::Advisor;
 use crate::commands::copies::reading::format::FormatArgs;
 use crate::commands::import::deletions::DeletionLimit;
@@ -43,8 +42,7 @@ Each request is retried for up to --timeout (60s), and for four minutes while th
 After an error, the command exits with 1, 2 or 3 and prints the command that continues the import.
 Storing a record twice is harmless.
 
-Standard error has the command that undoes the import; with -o json, it is the field undo. That
-command needs the same input, and keeps what clients have written since.
+Standard error has the command that undoes the import; with -o json, it is the field undo.
 
 Example:
   quorate import products.csv --key 'product/{sku}' --sync product/ --delete-at-most 2%
@@ -83,9 +81,8 @@ pub struct ImportArgs {
     /// First line to import, to continue an interrupted import
     #[arg(long, value_name = "LINE", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     pub(super) from_line: u64,
-    /// The version before the interrupted import, so that one command undoes all its parts
-    #[arg(long, value_name = "VERSION", requires = "from_line")]
-    pub(super) began_after: Option<u64>,
+    #[command(flatten)]
+    pub(super) continued: JobArgs,
     /// Count the new, changed and equal keys, but change nothing
     #[arg(long)]
     pub(super) dry_run: bool,
@@ -117,31 +114,23 @@ impl ImportArgs {
 
     /// The same import from this line on. A sync begins again.
     pub(super) fn continuation(&self, line: u64, context: &Context) -> String {
-        let began_after = self.began_after.map(|version| ("began-after", version.to_string()));
+        let job = self.continued.job.map(|job| ("job", job.to_string()));
         let from_line = self.sync.is_none().then(|| ("from-line", line.to_string()));
-        self.command(&Vec::from_iter(began_after.into_iter().chain(from_line)), context)
+        self.command(&Vec::from_iter(job.into_iter().chain(from_line)), context)
     }
 
-    /// Prints and returns the command that undoes the writes after `before`. `until` is not before the last of them.
-    pub(super) fn undo(
-        &self,
-        is_pipe: bool,
-        before: Timestamp,
-        until: Option<Timestamp>,
-        context: &Context,
-    ) -> String {
-        let mut flags = Vec::from_iter(self.keyspace.iter().map(|name| ("keyspace", name.to_string())));
-        flags.extend(self.sync.clone().filter(|prefix| !prefix.is_empty()).map(|prefix| ("prefix", prefix)));
-        flags.push(("undo-import", if is_pipe { "-".to_owned() } else { self.file.clone() }));
-        flags.extend(self.format.flags());
-        flags.push(("to", text::timestamp(before)));
-        flags.extend(until.map(|until| ("until", text::timestamp(until))));
+    /// The same import as a part of the job with this undo.
+    pub(super) fn continuing(&self, undo: Option<&Undo>) -> ImportArgs {
+        let continued = JobArgs { job: undo.map(|undo| undo.job).or(self.continued.job) };
+        ImportArgs { continued, ..self.clone() }
+    }
 
-        let synced = if self.sync.is_some() { " --synced" } else { "" };
-        let undo = context.command(&format!("revert{synced}{}", self.format.switches()), &flags);
-        let how = if is_pipe { ", pipe the same input into" } else { "" };
-        context.note(&format!("to undo the import{how}: {undo}"));
-        undo
+    /// All keys of the job begin with `prefix`.
+    pub(super) fn print_undo(&self, job: Job, prefix: &str, context: &Context) -> Undo {
+        let mut flags = Vec::from_iter(self.keyspace.iter().map(|name| ("keyspace", name.to_string())));
+        flags.extend((!prefix.is_empty()).then(|| ("prefix", prefix.to_owned())));
+        flags.push(("undo", job.to_string()));
+        Undo::print("import", job, context.command("revert", &flags), context)
     }
 
     pub(super) fn advisor(&self, context: &Context) -> Advisor {

@@ -53,12 +53,12 @@ async fn store(
 ) -> Result<(), Failure> {
     let within = record_mapper.within().cloned();
     let input = Input::open(args, record_mapper, context).await?;
-    let is_pipe = input.bytes_total.is_none();
     let kv = connect(args, context).await?;
 
     let progress = Progress::start(&context.environment, "imported", input.bytes_total);
     let mut import = Import::new(kv, args, within, progress);
-    let ((), reader) = input.consume(context, |records| import.run(records)).await;
+    let prefix = input.key_prefix.clone();
+    let ((), reader) = input.consume(context, |records| import.run(records, args, &prefix, context)).await;
 
     if import.stop.is_none() {
         match reader.finish().await {
@@ -69,7 +69,7 @@ async fn store(
     if import.stop.is_none() {
         import.stop = record_mapper.etcd.finish(context).await.err().map(Stop::Unfinished);
     }
-    import.finish(args, is_pipe, context)
+    import.finish(args, context)
 }
 
 async fn preview(

@@ -15,7 +15,7 @@ use quorate_base::types::keyspace::Keyspace;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::records::{Line, Record};
-use crate::commands::copies::reading::items::{self, Item, Reading};
+use crate::commands::copies::reading::items::{self, Found, Item, Reading};
 use crate::commands::copies::reading::summary::TableSummary;
 use crate::commands::copies::record_mapper::RecordMapper;
 use crate::commands::import::args::ImportArgs;
@@ -40,6 +40,8 @@ pub(super) struct Input<'a> {
     expired: ExpiredRecords,
     /// Only a regular file has a length, and can be read again.
     pub(super) bytes_total: Option<u64>,
+    /// All keys begin with it.
+    pub(super) key_prefix: String,
 }
 
 /// The thread that reads the input.
@@ -62,10 +64,15 @@ impl<'a> Input<'a> {
 
         let name = args.file.clone();
         let (source, is_file) = open_source(&name, context)?;
-        let bytes_total =
+        let found =
             if is_file { Some(check(args, reading.clone(), record_mapper, context).await?) } else { None };
+        let bytes_total = found.as_ref().map(|found| found.bytes);
+        let key_prefix = found
+            .as_ref()
+            .map_or(args.format.key_beginning(), |found| found.contents.key_prefix())
+            .to_owned();
         let expired = ExpiredRecords::new(args.keep_expired);
-        Ok(Input { name, source, reading, record_mapper, expired, bytes_total })
+        Ok(Input { name, source, reading, record_mapper, expired, bytes_total, key_prefix })
     }
 
     /// Reads and maps the records for as long as their consumer runs.
@@ -123,20 +130,19 @@ fn open_source(name: &str, context: &Context) -> Result<(Box<dyn Read + Send>, b
     Ok((Box::new(file), is_file))
 }
 
-/// Returns the length of the records.
 async fn check(
     args: &ImportArgs,
     reading: Reading,
     record_mapper: &mut RecordMapper,
     context: &Context,
-) -> Result<u64, Failure> {
+) -> Result<Found, Failure> {
     let name = &args.file;
     let within = record_mapper.within().cloned();
     let path = name.clone();
     let check = move || items::check_file(Path::new(&path), reading, within.as_ref());
     let found = tokio::task::spawn_blocking(check).await;
     let found = found.map_err(|error| Failure::error(error.to_string()))?;
-    let found =
+    let mut found =
         found.map_err(|error| Failure::bad_input(format!("{name}: {error}; nothing was imported")))?;
     if !found.bad.is_empty() {
         let mut message = format!("{name}: nothing was imported");
@@ -156,12 +162,12 @@ async fn check(
             Failure { message, ..failure }
         })?;
     }
-    for (line, content) in found.about_keyspaces {
+    for (line, content) in found.about_keyspaces.drain(..) {
         let mapped = record_mapper.map_line(content, context).await;
         let location = format!("{name}: no record was imported; line {line}");
         mapped.map_err(|failure| failure.with_context(location))?;
     }
-    Ok(found.bytes)
+    Ok(found)
 }
 
 /// Whether the name is that of a folder or a bucket.

@@ -24,7 +24,6 @@ pub(super) enum Doubt {
 
 #[derive(Debug)]
 pub(super) struct Survey {
-    pub(super) is_pipe: bool,
     pub(super) own_keys: OwnKeys,
     /// The first key to delete that is not among them, as the user would name it.
     pub(super) foreign_key: Option<Key>,
@@ -40,14 +39,12 @@ pub(super) struct Survey {
 
 impl Survey {
     pub(super) fn new(
-        is_pipe: bool,
         rows: u64,
         last_key: Option<Key>,
         table: Option<TableSummary>,
         own_keys: OwnKeys,
     ) -> Survey {
         Survey {
-            is_pipe,
             own_keys,
             foreign_key: None,
             rows,

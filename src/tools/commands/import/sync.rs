@@ -29,7 +29,7 @@ use crate::commands::import::source::{Input, Records};
 use crate::commands::import::survey::{Doubt, Survey};
 use crate::commands::past::revert::keyspaces;
 use crate::commands::past::revert_report::{Report, Totals};
-use crate::commands::past::revert_writes::{Pass, check_writes, write};
+use crate::commands::past::revert_writes::{Pass, begin_job, check_writes, write};
 use crate::commands::past::selection::Selection;
 use crate::revert::{
     Action, Comparison, Counts, Difference, Plan, Sorter, Writer, compare, state_at, sync_difference,
@@ -110,7 +110,7 @@ impl<'a> Reload<'a> {
         }
 
         check_writes(&mut plan, &writer, self.context).await.map_err(Failure::without_effect)?;
-        self.carry_out(plan, &writer, &report, &survey).await
+        self.carry_out(plan, writer, &report, &survey).await
     }
 
     /// Succeeds only if the user confirms the deletions at a terminal.
@@ -158,7 +158,6 @@ impl<'a> Reload<'a> {
     }
 
     async fn prepare(&self, input: Input<'_>) -> Result<(Comparison, Survey, Writer), Failure> {
-        let is_pipe = input.bytes_total.is_none();
         let mut progress = Progress::start(&self.context.environment, "read", input.bytes_total);
         let (sorted, reader) = input.consume(self.context, |records| self.sort(records, &mut progress)).await;
         progress.clear();
@@ -171,7 +170,7 @@ impl<'a> Reload<'a> {
 
         let now = self.kv.now(self.selection.stored.clone()).await?;
         let writer = Writer::new(self.kv.clone(), self.context.admin()?, now, Some(self.began));
-        let mut survey = Survey::new(is_pipe, sorted.rows, sorted.last_key, table, own_keys);
+        let mut survey = Survey::new(sorted.rows, sorted.last_key, table, own_keys);
         let comparison = self.compare(sorted.sorter, &mut survey, now).await?;
         Ok((comparison, survey, writer))
     }
@@ -269,24 +268,25 @@ impl<'a> Reload<'a> {
     async fn carry_out(
         &self,
         mut plan: Plan,
-        writer: &Writer,
+        mut writer: Writer,
         report: &Report<'_>,
         survey: &Survey,
     ) -> Result<(), Failure> {
+        let job = begin_job(self.args.continued, &mut plan, &mut writer, self.context).await?;
+        let undo = job.map(|job| self.args.print_undo(job, self.prefix, self.context));
+
         let planned = plan.counts();
-        let writing = write(&mut plan, &PASSES, "wrote at least", writer, report, Totals::default());
+        let writing = write(&mut plan, &PASSES, "wrote at least", &writer, report, Totals::default());
         let writing =
             Hold::if_possible(self.context.snapshots()?, &self.selection.stored, self.began, writing);
         let totals = until_stopped(writing).await;
 
-        // After a failure, a write without an answer can still be applied.
-        let until = if totals.is_ok() { self.kv.now(self.selection.stored.clone()).await.ok() } else { None };
-        let undo =
-            (planned.total() > 0).then(|| self.args.undo(survey.is_pipe, self.began, until, self.context));
-        let again = format!("to begin again: {}", self.args.command(&[], self.context));
-        let totals = totals.map_err(|failure| failure.unfinished("import", &again))?;
+        let again = self.args.continuing(undo.as_ref()).continuation(1, self.context);
+        let again = format!("to begin again: {again}");
+        let totals =
+            totals.map_err(|failure| failure.unfinished("import", &again).with_undo(undo.as_ref()))?;
 
-        self.print_result(&totals, survey.equal(planned), survey, undo)?;
+        self.print_result(&totals, survey.equal(planned), survey, undo.map(|undo| undo.command))?;
         if totals.skipped > 0 {
             let keys = counted(totals.skipped, "key");
             let reason = format!(

@@ -21,6 +21,7 @@ use quorate_client::kv::{Outcome, WriteOptions};
 
 use crate::commands::common::context::{Context, stop_signal};
 use crate::commands::common::failure::{EXIT_ERROR, Failure};
+use crate::commands::common::job::Undo;
 use crate::commands::common::progress::Progress;
 use crate::commands::common::records::Record;
 use crate::commands::common::text;
@@ -77,37 +78,6 @@ fn may_succeed_in_parts(error: &Error) -> bool {
     error.effect() == Effect::None && matches!(error.advice(), Advice::Fix)
 }
 
-/// The versions that an import has made.
-#[derive(Default)]
-struct WritesDone {
-    /// The last timestamp before them.
-    before: Option<Timestamp>,
-    last: Option<Timestamp>,
-    /// Whether a write has an unknown outcome, and so may have a version after `last`.
-    has_unknown: bool,
-    /// A revert cannot change the keys of etcd clients.
-    has_revertible_keys: bool,
-}
-
-impl WritesDone {
-    fn add(&mut self, batch: &Batch, written: &Result<Outcome, Error>) {
-        self.has_revertible_keys |= batch.entries.iter().any(|entry| in_etcd_keyspace(&entry.key).is_none());
-        self.has_unknown |= written.as_ref().is_err_and(|error| error.effect() == Effect::Unknown);
-
-        // Each shard has its own timestamps, so a later write can have a lower one.
-        if let Ok(Outcome::Done { version, .. }) = written {
-            self.before = self.before.into_iter().chain(version.0.checked_sub(1).map(Timestamp)).min();
-            self.last = self.last.max(Some(*version));
-        }
-    }
-
-    /// Prints and returns the command that undoes them.
-    fn undo(&self, is_pipe: bool, args: &ImportArgs, context: &Context) -> Option<String> {
-        let before = self.before.filter(|_| self.has_revertible_keys)?;
-        Some(args.undo(is_pipe, before, self.last.filter(|_| !self.has_unknown), context))
-    }
-}
-
 pub(super) struct Import<'a> {
     kv: Kv,
     /// The keyspace given with `--keyspace`, to show its keys in messages.
@@ -121,7 +91,10 @@ pub(super) struct Import<'a> {
     batches: Batches,
     writes: FuturesUnordered<BoxFuture<'static, Stored>>,
     cost_in_progress: usize,
-    writes_done: WritesDone,
+    /// `None` until there is a record that a revert can undo.
+    undo: Option<Undo>,
+    /// The last timestamp before the versions of the import.
+    before: Option<Timestamp>,
     /// The first line that may not be stored.
     resume: Option<u64>,
     last_line: u64,
@@ -150,7 +123,8 @@ impl<'a> Import<'a> {
             batches: Batches::default(),
             writes: FuturesUnordered::new(),
             cost_in_progress: 0,
-            writes_done: WritesDone { before: args.began_after.map(Timestamp), ..WritesDone::default() },
+            undo: None,
+            before: args.continued.job.map(|job| job.start),
             resume: None,
             last_line: args.from_line - 1,
             keys: args.format.has_rows().then(KeyTally::new),
@@ -160,8 +134,14 @@ impl<'a> Import<'a> {
         }
     }
 
-    /// Runs until all records are stored or, after an error, until all writes have ended.
-    pub(super) async fn run(&mut self, mut items: Records) {
+    /// Runs until all records are stored or, after an error, until all writes have ended. All keys begin with `prefix`.
+    pub(super) async fn run(
+        &mut self,
+        mut items: Records,
+        args: &ImportArgs,
+        prefix: &str,
+        context: &Context,
+    ) {
         let mut interrupt = Box::pin(stop_signal());
         let mut ticks = interval(TICK_INTERVAL);
         let mut ended = false;
@@ -190,11 +170,26 @@ impl<'a> Import<'a> {
                 Ok(()) = &mut interrupt, if !matches!(self.stop, Some(Stop::Interrupted)) => self.interrupt(),
                 Some(stored) = self.writes.next(), if !self.writes.is_empty() => self.finish_batch(stored),
                 item = item, if may_take => match item {
-                    Some(item) => self.take(item),
+                    Some(item) => {
+                        if self.undo.is_none() && let Ok(record) = &item.content {
+                            self.maybe_begin_job(&record.key, args, prefix, context).await;
+                        }
+                        self.take(item);
+                    }
                     None => ended = true,
                 },
                 _ = ticks.tick(), if !self.writes.is_empty() => self.progress.advance(0, 0),
             }
+        }
+    }
+
+    /// The job begins only with its first record, since the writer of a pipe can take longer than the history is kept.
+    async fn maybe_begin_job(&mut self, key: &Key, args: &ImportArgs, prefix: &str, context: &Context) {
+        // A revert cannot change the keys of etcd clients.
+        if in_etcd_keyspace(key).is_none() {
+            let job = args.continued.begin(&self.kv, key.clone(), context).await;
+            self.undo = Some(args.print_undo(job, prefix, context));
+            self.kv = self.kv.for_job(job.tag);
         }
     }
 
@@ -217,9 +212,7 @@ impl<'a> Import<'a> {
     }
 
     fn start_writes(&mut self) {
-        // The first write runs alone, so that the undo also covers later ones that get no answer.
-        let cost_max = if self.writes_done.last.is_some() { COST_IN_PROGRESS_MAX } else { 1 };
-        while self.cost_in_progress < cost_max
+        while self.cost_in_progress < COST_IN_PROGRESS_MAX
             && let Some(batch) = self.batches.start().or_else(|| self.batches.start_full())
         {
             self.cost_in_progress += cost_of(&batch);
@@ -234,7 +227,10 @@ impl<'a> Import<'a> {
             return;
         }
         self.batches.finish(&batch, |key| self.kv.shard_range(key));
-        self.writes_done.add(&batch, &written);
+        // Each shard has its own timestamps, so a later write can have a lower one.
+        if let Ok(Outcome::Done { version, .. }) = written {
+            self.before = self.before.into_iter().chain(version.0.checked_sub(1).map(Timestamp)).min();
+        }
 
         let bytes = batch.covered().map(|entry| entry.bytes);
         match written {
@@ -255,7 +251,6 @@ impl<'a> Import<'a> {
     /// Does not wait for running writes, so their records count as not stored.
     fn interrupt(&mut self) {
         self.stop = Some(Stop::Interrupted);
-        self.writes_done.has_unknown |= !self.writes.is_empty();
         self.writes.clear();
         if let Some(first) = self.batches.first_busy() {
             self.resume_at(first);
@@ -266,14 +261,11 @@ impl<'a> Import<'a> {
         self.resume = Some(self.resume.map_or(line, |first| first.min(line)));
     }
 
-    /// Prints the undo and the result.
-    pub(super) fn finish(
-        mut self,
-        args: &ImportArgs,
-        is_pipe: bool,
-        context: &Context,
-    ) -> Result<(), Failure> {
-        let undo = self.writes_done.undo(is_pipe, args, context);
+    /// Prints the result.
+    pub(super) fn finish(mut self, args: &ImportArgs, context: &Context) -> Result<(), Failure> {
+        if let (Some(undo), Some(before)) = (&mut self.undo, self.before) {
+            undo.print_moment(before, context);
+        }
         if let Some(stop) = self.stop.take() {
             return Err(self.into_failure(stop, args, context));
         }
@@ -282,8 +274,8 @@ impl<'a> Import<'a> {
             "records": self.progress.records(),
             "bytes": self.progress.bytes(),
             "seconds": self.progress.elapsed().as_secs_f64(),
-            "before": self.writes_done.before.map(text::timestamp),
-            "undo": undo,
+            "before": self.before.map(text::timestamp),
+            "undo": self.undo.map(|undo| undo.command),
         });
         let mut summary = self.progress.summary();
         if let Some(keys) = self.keys {
@@ -327,10 +319,10 @@ impl<'a> Import<'a> {
             records => format!("{records} records were"),
         };
         let without_etcd = args.without_etcd || failure.kind == etcd_import::IN_USE;
-        let began_after = self.writes_done.before.map(|before| before.0);
-        let command = ImportArgs { without_etcd, began_after, ..args.clone() }.continuation(line, context);
+        let command =
+            ImportArgs { without_etcd, ..args.continuing(self.undo.as_ref()) }.continuation(line, context);
         failure.message =
             failure.message.map(|message| format!("{message}; {records} stored; to continue: {command}"));
-        failure
+        failure.with_undo(self.undo.as_ref())
     }
 }

@@ -4,7 +4,7 @@ mod backups;
 pub(super) mod selection;
 pub mod history;
 mod revert_source;
-mod revert_mistake;
+mod revert_undo;
 pub(super) mod revert_report;
 pub(super) mod revert_writes;
 pub mod revert;

@@ -11,16 +11,17 @@ use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::common::context::{Context, until_stopped};
 use crate::commands::common::environment::temporary_directory;
 use crate::commands::common::failure::Failure;
+use crate::commands::common::job::{Job, JobArgs, Undo};
 use crate::commands::common::moment::{Moment, Purpose};
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
 use crate::commands::copies::backup_common::explain_buckets;
 use crate::commands::data::keys::{EncodingArgs, KeyspaceArgs, RangeArgs};
-use crate::commands::past::backups::{Backups, BackupsArgs};
-use crate::commands::past::revert_mistake::{MistakeArgs, plan_undo};
+use crate::commands::past::backups::BackupsArgs;
 use crate::commands::past::revert_report::{Report, Totals};
 use crate::commands::past::revert_source::Comparer;
-use crate::commands::past::revert_writes::{Pass, check_writes, write};
+use crate::commands::past::revert_undo::plan_undo;
+use crate::commands::past::revert_writes::{Pass, begin_job, check_writes, write};
 use crate::commands::past::selection::{Selection, way_back};
 use crate::revert::{Action, Comparison, Omission, Plan, Rules, Writer};
 
@@ -39,8 +40,9 @@ Updates the keys that had another value, creates the deleted ones again, and del
 These are ordinary writes: watchers see them, and they can be reverted. They are not atomic together.
 The cluster has the last 10 minutes; an earlier moment needs --backups.
 
-A range deletion and an import print a command with --undo-delete or --undo-import. It gives each key
-the value that the mistake has replaced, and leaves out the keys that clients have changed since.
+A range deletion, an import and a revert print a command with --undo. It gives each key the value
+that this job has replaced, and leaves out the keys that clients have changed since. It exits with 3
+if a part of the history since then is missing.
 
 A key that a client changes after the comparison is skipped and named, and the exit code is 1. Keys
 with a time to live of up to 10 minutes may be locks, and are left out unless they were permanent at
@@ -58,7 +60,7 @@ pub struct RevertArgs {
     #[arg(conflicts_with_all = ["prefix", "start", "end", "all"])]
     key: Option<String>,
     /// The moment before the mistake: a time ago such as 5m, a date such as 2026-12-20T02:00:03Z, or a version
-    #[arg(long, value_name = "MOMENT", value_parser = Moment::parse, required_unless_present = "undo_delete")]
+    #[arg(long, value_name = "MOMENT", value_parser = Moment::parse, required_unless_present = "undo")]
     to: Option<Moment>,
     #[command(flatten)]
     range: RangeArgs,
@@ -70,14 +72,17 @@ pub struct RevertArgs {
     /// Only create deleted keys again
     #[arg(long)]
     only_missing: bool,
-    #[command(flatten)]
-    mistake: MistakeArgs,
+    /// Undo only the writes of the deletion, import or revert that has printed this word. Replaces --to
+    #[arg(long, value_name = "JOB", conflicts_with_all = ["to", "only_missing", "from_cluster"])]
+    undo: Option<Job>,
     /// Also revert keys with a time to live of up to 10 minutes, such as sessions. A lock can get two holders
     #[arg(long)]
     include_short_lived: bool,
     /// Skip the keys that have changed after this moment, such as the end of the mistake
     #[arg(long, value_name = "MOMENT", value_parser = Moment::parse)]
     unchanged_since: Option<Moment>,
+    #[command(flatten)]
+    continued: JobArgs,
     /// List all keys that differ, but change nothing
     #[arg(long)]
     dry_run: bool,
@@ -99,7 +104,7 @@ impl RevertArgs {
             None => self.range.range(&self.encoding)?,
         };
         // An unset shell variable must not select every key.
-        let is_limited = self.keyspace.keyspace.is_some() || self.mistake.selects_keys();
+        let is_limited = self.keyspace.keyspace.is_some() || self.undo.is_some();
         let is_all_meant = self.all || is_limited && !self.range.is_given();
         if keys == KeyRange::ALL && !is_all_meant {
             return Err(Failure::bad_input(
@@ -125,29 +130,20 @@ impl RevertArgs {
         }
     }
 
-    fn continuation(&self, to: Timestamp, writer: &Writer, context: &Context) -> String {
-        let mut flags = self.mistake.flags();
+    fn continuation(&self, to: Timestamp, job: Option<Job>, writer: &Writer, context: &Context) -> String {
+        let mut flags = Vec::from_iter(self.undo.map(|undone| ("undo", undone.to_string())));
         flags.extend(self.to.map(|_| ("to", text::timestamp(to))));
-        flags.push(("unchanged-since", text::timestamp(writer.unchanged_since())));
+        // An undo finds the later writes of clients by itself.
+        if self.undo.is_none() || self.unchanged_since.is_some() {
+            flags.push(("unchanged-since", text::timestamp(writer.unchanged_since())));
+        }
+        flags.extend(job.map(|job| ("job", job.to_string())));
         flags.extend(self.backups.cluster_flag());
+
         let switches = [(self.only_missing, " --only-missing"), (self.yes, " --yes")];
         let switches: String =
             switches.into_iter().filter_map(|(is_given, switch)| is_given.then_some(switch)).collect();
-        format!("to continue: {}", self.command(&(switches + &self.mistake.switches()), flags, context))
-    }
-
-    /// How to undo this revert, which has begun after `before`.
-    fn undo_advice(&self, before: Timestamp, context: &Context) -> String {
-        if self.mistake.undo_import.is_some() {
-            return "to undo this, repeat the import".to_owned();
-        }
-
-        let others = match self.unchanged_since {
-            Some(_) => format!("all other writes to these keys since {}", before.date()),
-            None => "all later writes to these keys".to_owned(),
-        };
-        let command = self.command("", vec![("to", text::timestamp(before))], context);
-        format!("to undo this and {others} (after 10 minutes, only with --backups): {command}")
+        format!("to continue: {}", self.command(&switches, flags, context))
     }
 }
 
@@ -165,8 +161,7 @@ pub async fn run(args: RevertArgs, context: &Context) -> Result<(), Failure> {
 
     let Comparison { mut plan, left_out, has_earlier_keys } = comparison;
     let report = Report { selection: &selection, to, left_out, context };
-    // An import of new keys has replaced none.
-    report.warn(has_earlier_keys || args.mistake.undo_import.is_some());
+    report.warn(has_earlier_keys);
     if plan.counts().total() == 0 && report.left_out.contains_key(&Omission::OtherWrite) {
         context.note(&format!(
             "to undo the other writes too, revert these keys with only --to {}",
@@ -186,33 +181,37 @@ pub async fn run(args: RevertArgs, context: &Context) -> Result<(), Failure> {
     if !args.yes {
         ask(&report.preview(&mut plan, totals.skipped)?, context).await.map_err(Failure::without_effect)?;
     }
-    carry_out(&args, plan, &writer, &report, totals).await
+    carry_out(&args, plan, writer, &report, totals).await
 }
 
 /// Writes a confirmed plan, and prints the result. `totals` has the keys that were skipped before.
 async fn carry_out(
     args: &RevertArgs,
     mut plan: Plan,
-    writer: &Writer,
+    mut writer: Writer,
     report: &Report<'_>,
     totals: Totals,
 ) -> Result<(), Failure> {
     let context = report.context;
-    let next_step = args.continuation(report.to, writer, context);
+    let job = begin_job(args.continued, &mut plan, &mut writer, context).await?;
+    let undo = job.map(|job| {
+        Undo::print("revert", job, args.command("", vec![("undo", job.to_string())], context), context)
+    });
+    let next_step = args.continuation(report.to, job, &writer, context);
     let before = writer.unchanged_since();
 
     let writing = async {
         if plan.counts().total() > QUICK_KEYS_MAX {
             context.environment.notify(format!("if this revert is interrupted, {next_step}"));
         }
-        let writing = write(&mut plan, &PASSES, "reverted at least", writer, report, totals);
+        let writing = write(&mut plan, &PASSES, "reverted at least", &writer, report, totals);
         Hold::if_possible(context.snapshots()?, &report.selection.stored, before, writing).await
     };
     let totals = until_stopped(writing).await;
-    let printed = totals.as_ref().map_or(Ok(()), |totals| report.print_result(totals, before));
-    context.note(&args.undo_advice(before, context));
+    let totals =
+        totals.map_err(|failure| failure.unfinished("revert", &next_step).with_undo(undo.as_ref()))?;
 
-    let totals = totals.map_err(|failure| failure.unfinished("revert", &next_step))?;
+    let printed = report.print_result(&totals, before, undo.as_ref());
     if totals.skipped > 0 {
         let reason = format!(
             "skipped {} that clients have changed since {}; all others were reverted",
@@ -230,15 +229,14 @@ async fn prepare(args: &RevertArgs, context: &Context) -> Result<Prepared, Failu
     context.pin_cluster(context.timeout()).await?;
     let kv = context.kv()?.outlasting_overload();
     let known = keyspaces(args.keyspace.keyspace.is_some() || !args.backups.reads_cluster(), context).await?;
-    let mut selection = Selection::new(keys, args.keyspace.keyspace.as_ref(), &known)?;
-    let mistake = args.mistake.read(&mut selection, context).await?;
-    if selection.keyspace.is_none() && args.mistake.undo_import.is_none() {
+    let selection = Selection::new(keys, args.keyspace.keyspace.as_ref(), &known)?;
+    if selection.keyspace.is_none() {
         warn_of_keyspaces(&selection.stored, &known, context);
     }
 
     let range = || selection.stored.clone();
-    let to = match (&args.mistake.undo_delete, args.to) {
-        (Some(versions), _) => versions.before(),
+    let to = match (args.undo, args.to) {
+        (Some(job), _) => job.start,
         (None, to) => to.expect("clap requires one of both").timestamp(&kv, range(), Purpose::Copy).await?,
     };
     // A read at zero would be an invalid request.
@@ -248,6 +246,8 @@ async fn prepare(args: &RevertArgs, context: &Context) -> Result<Prepared, Failu
         None => None,
     };
     let now = kv.now(range()).await?;
+    // The start of a job can be from the faster clock of another node.
+    let now = args.undo.filter(|job| job.earliest() <= now).map_or(now, |job| now.max(job.start));
     if let Some(late) = unchanged_since.into_iter().chain([to]).find(|moment| *moment > now) {
         return Err(Failure::bad_input(format!(
             "{} is in the future; check its date and its zone",
@@ -255,19 +255,23 @@ async fn prepare(args: &RevertArgs, context: &Context) -> Result<Prepared, Failu
         )));
     }
 
-    let mut writer = Writer::new(kv.clone(), context.admin()?, now, unchanged_since);
-    let only_missing = args.only_missing || args.mistake.undo_delete.is_some();
-    let rules = Rules { now, only_missing, include_short_lived: args.include_short_lived };
+    let writer = Writer::new(kv.clone(), context.admin()?, now, unchanged_since);
+    let rules = Rules { now, only_missing: args.only_missing, include_short_lived: args.include_short_lived };
     let comparer = Comparer {
         selection: &selection,
         to,
         is_time: args.to.is_some_and(Moment::is_time),
         rules,
-        mistake: mistake.as_ref(),
         kv: &kv,
         context,
     };
-    let comparison = compare(args, &comparer, backups, &known, &mut writer).await;
+    let comparison = match (args.undo, &backups) {
+        (Some(job), backups) => plan_undo(job, &comparer, backups.as_ref()).await,
+        (None, Some(backups)) if !args.backups.reads_cluster() => {
+            comparer.with_backups(backups, &known).await
+        }
+        (None, backups) => comparer.with_any_source(backups.as_ref()).await,
+    };
     let comparison = comparison.map_err(|failure| advise_narrowing(failure, args))?;
     Ok(Prepared { selection, to, comparison, writer })
 }
@@ -278,7 +282,7 @@ fn advise_narrowing(mut failure: Failure, args: &RevertArgs) -> Failure {
         return failure;
     };
 
-    if failure.kind == "PERMISSION_DENIED" && args.mistake.undo_import.is_some() {
+    if failure.kind == "PERMISSION_DENIED" && args.undo.is_some() {
         message.push_str("; run the command once for each prefix that you may read, with --prefix");
     } else if message.contains("ahead of the clock of the leader") {
         message.push_str(
@@ -286,36 +290,6 @@ fn advise_narrowing(mut failure: Failure, args: &RevertArgs) -> Failure {
         );
     }
     failure
-}
-
-/// Finds a mistake in the history of the cluster. Without a mistake or its history, compares both moments.
-async fn compare(
-    args: &RevertArgs,
-    comparer: &Comparer<'_>,
-    backups: Option<Backups<'_>>,
-    known: &[Definition],
-    writer: &mut Writer,
-) -> Result<Comparison, Failure> {
-    if let Some(mistake) = comparer.mistake
-        && args.backups.reads_cluster()
-        && let Some(comparison) = plan_undo(mistake, comparer).await?
-    {
-        return Ok(comparison);
-    }
-
-    let comparison = match &backups {
-        Some(backups) if !args.backups.reads_cluster() => comparer.with_backups(backups, known).await?,
-        backups => comparer.with_any_source(backups.as_ref()).await?,
-    };
-    if comparer.mistake.is_some() {
-        writer.skip_changes_after(args.mistake.until().unwrap_or(Timestamp::MAX));
-        comparer.context.environment.notify(format!(
-            "warning: without the history in the cluster, the keys get their state of {}; that also undoes what \
-             clients have written during the mistake, or deleted since",
-            comparer.to.date()
-        ));
-    }
-    Ok(comparison)
 }
 
 /// Names the keys that the writer would skip, and removes them from the plan. So a preview shows what the run does.

@@ -8,6 +8,7 @@ use quorate_base::types::{Key, Timestamp};
 
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
+use crate::commands::common::job::Undo;
 use crate::commands::common::render::counted;
 use crate::commands::common::text;
 use crate::commands::data::keys::key_object;
@@ -97,14 +98,21 @@ impl Report<'_> {
     }
 
     /// `before` is the last timestamp before the revert.
-    pub(super) fn print_result(&self, totals: &Totals, before: Timestamp) -> Result<(), Failure> {
+    pub(super) fn print_result(
+        &self,
+        totals: &Totals,
+        before: Timestamp,
+        undo: Option<&Undo>,
+    ) -> Result<(), Failure> {
         let Counts { updated, created, deleted } = totals.counts;
         let line = format!(
             "reverted to {}: {updated} updated, {created} created, {deleted} deleted{}",
             self.to.date(),
             self.omissions()
         );
-        self.context.print_result(self.object(totals.counts, totals.skipped, Some(before)), &line)?;
+        let mut object = self.object(totals.counts, totals.skipped, Some(before));
+        object["undo"] = undo.map(|undo| undo.command.as_str()).into();
+        self.context.print_result(object, &line)?;
         self.context.environment.flush()
     }
 

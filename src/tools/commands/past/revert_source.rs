@@ -30,7 +30,7 @@ use crate::commands::copies::backup_common::with_ticks;
 use crate::commands::copies::keyspace_map::has_same_layout;
 use crate::commands::past::backups::Backups;
 use crate::commands::past::selection::Selection;
-use crate::revert::{Comparison, Mistake, Plan, Rules, compare, state_at};
+use crate::revert::{Comparison, Plan, Rules, compare, state_at};
 
 /// A hold delays merges for minutes. So a comparison begins without one, unless its moment is about to leave the history.
 const WITHOUT_HOLD: Duration = Duration::from_secs(10);
@@ -45,8 +45,6 @@ pub(super) struct Comparer<'a> {
     /// Whether `to` was given as a date or a time ago.
     pub(super) is_time: bool,
     pub(super) rules: Rules,
-    /// If set, only this is undone.
-    pub(super) mistake: Option<&'a Mistake>,
     pub(super) kv: &'a Kv,
     pub(super) context: &'a Context,
 }
@@ -80,7 +78,7 @@ impl Comparer<'_> {
     /// Only if no backup has the moment, the value of a single key is inferred from its versions. `reason` says why the cluster
     /// is not used.
     async fn with_own_backups(&self, backups: &Backups<'_>, reason: &str) -> Result<Comparison, Failure> {
-        let failure = match self.chain(backups).await {
+        let failure = match self.chain(backups, self.to).await {
             Ok(chain) => return self.with_chain(backups, &chain).await,
             Err(failure) => failure,
         };
@@ -150,7 +148,7 @@ impl Comparer<'_> {
         backups: &Backups<'_>,
         known: &[Definition],
     ) -> Result<Comparison, Failure> {
-        let chain = self.chain(backups).await?;
+        let chain = self.chain(backups, self.to).await?;
         let saved = definitions::keyspaces(&chain.definitions().map_err(Failure::error)?);
         if let Some(Keyspace { name, .. }) = self.unmatched(known, &saved).or(self.unmatched(&saved, known)) {
             return Err(Failure::bad_input(format!(
@@ -189,10 +187,10 @@ impl Comparer<'_> {
         self.compare(&earlier, self.to).await
     }
 
-    /// Complete backups that cover all selected keys.
-    async fn chain(&self, backups: &Backups<'_>) -> Result<Chain, Failure> {
+    /// Complete backups that cover all selected keys, with their state at a moment.
+    pub(super) async fn chain(&self, backups: &Backups<'_>, at: Timestamp) -> Result<Chain, Failure> {
         let keys = WantedKeys::Range(self.selection.stored.clone());
-        let wanted = Wanted { cluster: None, name: None, at: Some(self.to), keys };
+        let wanted = Wanted { cluster: None, name: None, at: Some(at), keys };
         let (folders, warn) =
             (backups.folders(self.context).await?, |warning| self.context.environment.notify(warning));
         let chain = choice::open(&backups.store, &folders, &wanted, &warn).await.map_err(|error| {
@@ -227,20 +225,13 @@ impl Comparer<'_> {
         let present =
             parts().flat_map(|part| state_at(self.kv, part, self.rules.now)).err_into().map_ok(select);
 
-        let difference = |earlier, present| match self.mistake {
-            Some(mistake) => mistake.difference(self.rules, earlier, present),
-            None => self.rules.difference(earlier, present),
-        };
+        let difference = |earlier, present| self.rules.difference(earlier, present);
         let comparing = compare(earlier, present, difference, Plan::new(temporary_directory()));
         self.with_history(oldest, &progress, comparing).await
     }
 
     /// Keeps and counts the records of the selected keys.
-    pub(super) fn select(
-        &self,
-        mut batch: Vec<KeyVersion>,
-        progress: &RefCell<Progress<'_>>,
-    ) -> Vec<KeyVersion> {
+    fn select(&self, mut batch: Vec<KeyVersion>, progress: &RefCell<Progress<'_>>) -> Vec<KeyVersion> {
         batch.retain(|record| self.selection.contains(&record.key));
         progress.borrow_mut().advance(batch.len() as u64, batch.iter().map(|it| it.bytes() as u64).sum());
         batch

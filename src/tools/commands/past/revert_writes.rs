@@ -10,6 +10,7 @@ use quorate_base::types::Key;
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
+use crate::commands::common::job::{Job, JobArgs};
 use crate::commands::common::progress::Steps;
 use crate::commands::copies::backup_common::with_ticks;
 use crate::commands::past::revert_report::{Report, Totals};
@@ -44,6 +45,19 @@ pub(crate) async fn check_writes(plan: &mut Plan, writer: &Writer, context: &Con
         }
     }
     Ok(())
+}
+
+/// Begins the job that writes a plan, and gives the writer its tag. Returns `None` if the plan is empty.
+pub(crate) async fn begin_job(
+    args: JobArgs,
+    plan: &mut Plan,
+    writer: &mut Writer,
+    context: &Context,
+) -> Result<Option<Job>, Failure> {
+    let Some(batch) = plan.batches()?.next() else { return Ok(None) };
+    let job = args.begin(writer.kv(), batch?[0].key().clone(), context).await;
+    writer.set_job(job.tag);
+    Ok(Some(job))
 }
 
 /// `action` is for the progress.

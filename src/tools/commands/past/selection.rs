@@ -1,13 +1,10 @@
 //! The stored keys that the options of `history`, `revert` and `import --sync` select. Pure.
 
-use std::sync::Arc;
-
 use quorate_base::types::keyspace::{Definition, Keyspace, KeyspaceName, Layout, outside_etcd};
 use quorate_base::types::standby::is_internal_key;
 use quorate_base::types::{Key, KeyRange};
 
 use crate::commands::common::failure::Failure;
-use crate::revert::ImportedRecords;
 
 pub(crate) struct Selection {
     pub(crate) keyspace: Option<Keyspace>,
@@ -15,8 +12,6 @@ pub(crate) struct Selection {
     keys: KeyRange,
     /// Contains all selected stored keys.
     pub(crate) stored: KeyRange,
-    /// If set, only the keys of these records are selected.
-    imported: Option<Arc<ImportedRecords>>,
 }
 
 impl Selection {
@@ -40,21 +35,7 @@ impl Selection {
                  `etcdctl get --rev`, or use `quorate restore --to` in a new cluster",
             ));
         }
-        Ok(Selection { keyspace, keys, stored, imported: None })
-    }
-
-    /// Selects only those of the keys that are in an import.
-    pub(super) fn restrict_to(&mut self, records: Arc<ImportedRecords>) -> Result<(), Failure> {
-        let stored = records.range().map(|range| range.intersect(&self.stored));
-        let Some(stored) = stored.filter(|stored| !outside_etcd(stored).is_empty()) else {
-            return Err(Failure::bad_input(
-                "--undo-import has no record of the selected keys; give it the same input as the import",
-            ));
-        };
-
-        self.stored = stored;
-        self.imported = Some(records);
-        Ok(())
+        Ok(Selection { keyspace, keys, stored })
     }
 
     /// The stored key, if only one is selected.
@@ -69,9 +50,6 @@ impl Selection {
 
     /// Whether a key of the parts is selected.
     pub(crate) fn contains(&self, stored: &Key) -> bool {
-        if self.imported.as_ref().is_some_and(|records| !records.has_key(stored)) {
-            return false;
-        }
         match &self.keyspace {
             Some(keyspace) => keyspace.user_key(stored).is_some_and(|key| self.keys.contains(&key)),
             None => !is_internal_key(stored),

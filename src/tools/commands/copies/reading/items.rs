@@ -15,6 +15,7 @@ use crate::commands::common::records::{Dialect, Line, Record};
 use crate::commands::common::{input, records};
 use crate::commands::copies::keyspace_map::KeyspaceMap;
 use crate::commands::copies::reading::advice::Advisor;
+use crate::commands::copies::reading::contents::Contents;
 use crate::commands::copies::reading::format::Format;
 use crate::commands::copies::reading::lines::Lines;
 use crate::commands::copies::reading::objects::{self, Objects, Shape};
@@ -50,6 +51,7 @@ pub struct Found {
     pub about_keyspaces: Vec<(u64, Line)>,
     /// The keyspaces of etcd clients.
     pub etcd_keyspaces: BTreeSet<KeyspaceName>,
+    pub contents: Contents,
 }
 
 /// How the input is read.
@@ -92,7 +94,7 @@ pub fn check_file(path: &Path, reading: Reading, within: Option<&Keyspace>) -> i
             break;
         }
     }
-    Ok(found)
+    Ok(Found { contents: items.contents, ..found })
 }
 
 /// Sends the lines of a source until its end, an invalid line, or a closed channel. Needs a thread of its
@@ -138,30 +140,6 @@ pub fn read_items(
         let _ = sender.blocking_send(group);
     }
     result
-}
-
-/// Visits the valid records of a source, up to where an import has stopped reading it. Blocks while it reads.
-pub fn for_each_record(
-    source: impl Read + Send + 'static,
-    format: Format,
-    mut visit: impl FnMut(Record),
-) -> io::Result<()> {
-    let mut parts = Parts::of(source, &format)?;
-    loop {
-        let content = match parts.next() {
-            Ok(None) => return Ok(()),
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => return Ok(()),
-            Err(error) => return Err(error),
-            Ok(Some(Item { content: Part::Row(record), .. })) => record.map(Line::Record),
-            Ok(Some(Item { content: Part::Json(text), .. })) => match parse(text, &format) {
-                Err(reason) if reason == records::OF_CONSUL => records::parse_as(text, Dialect::Consul),
-                content => content,
-            },
-        };
-        if let Ok(Line::Record(record)) = content {
-            visit(record);
-        }
-    }
 }
 
 /// Divides a source into its records.
@@ -236,12 +214,20 @@ struct Items {
     is_other_format: bool,
     /// That of the first record from Consul.
     namespace: Option<String>,
+    contents: Contents,
 }
 
 impl Items {
     fn new(source: impl Read + Send + 'static, reading: Reading) -> io::Result<Items> {
         let parts = Parts::of(source, &reading.format)?;
-        Ok(Items { parts, reading, is_first: true, is_other_format: false, namespace: None })
+        Ok(Items {
+            parts,
+            reading,
+            is_first: true,
+            is_other_format: false,
+            namespace: None,
+            contents: Contents::default(),
+        })
     }
 
     /// The next line that is not blank, parsed or with the reason why it is invalid.
@@ -254,6 +240,9 @@ impl Items {
             };
             if matches!(self.reading.format, Format::Records(Dialect::Consul)) && content.is_ok() {
                 content = check_namespace(&mut self.namespace, text).and(content);
+            }
+            if let Ok(Line::Record(record)) = &content {
+                self.contents.add(record);
             }
             if line < self.reading.from_line && !is_of_etcd(&content) {
                 continue;

@@ -1,6 +1,6 @@
 //! Reads the input of an import: records in JSON, or the rows of a table.
 //!
-//! The reader holds one line or row in memory. `revert` uses it too, to recognize the writes of an import.
+//! The reader holds one line or row in memory.
 
 mod lines;
 mod objects;
@@ -14,4 +14,5 @@ mod header;
 mod window;
 mod table;
 pub mod advice;
+pub mod contents;
 pub mod items;

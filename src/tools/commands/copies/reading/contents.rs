@@ -1,0 +1,24 @@
+//! What an import remembers of the records that it has read, also of those before `--from-line`. Pure.
+
+use crate::commands::common::records::Record;
+
+#[derive(Debug, Default)]
+pub struct Contents {
+    /// The common beginning of all keys; `None` without a record.
+    key_prefix: Option<Vec<u8>>,
+}
+
+impl Contents {
+    pub(super) fn add(&mut self, record: &Record) {
+        // The key of such a record has a bucket.
+        let key = if record.hash_keyspace.is_some() { &[] } else { &record.key[..] };
+        let prefix = self.key_prefix.get_or_insert_with(|| key.to_vec());
+        prefix.truncate(prefix.iter().zip(key).take_while(|(one, other)| one == other).count());
+    }
+
+    /// The common beginning of all keys, as far as a command line can have it.
+    pub fn key_prefix(&self) -> &str {
+        let first = self.key_prefix.as_deref().unwrap_or_default().utf8_chunks().next();
+        first.and_then(|chunk| chunk.valid().split(char::is_control).next()).unwrap_or_default()
+    }
+}
