@@ -5,11 +5,13 @@ use super::place::{Place, Values};
 use super::undo::{jsonl, printed_command, run_words};
 use super::*;
 
-/// A job changes all these keys, in two shards. `FILE`, `BEFORE` and `UNDO` are those of [`Scene`].
-const JOBS: [(&str, &str); 6] = [
+use quorate::types::job::JobTag;
+use quorate::types::request::Mutation;
+
+/// Each job with the keys that it leaves, in two shards. `FILE`, `BEFORE` and `UNDO` are those of [`Scene`].
+const JOBS: [(&str, &str); 5] = [
     ("delete --prefix p/", ""),
     ("import FILE", "a=new b=old n=new x=new"),
-    ("import -", "a=new b=old n=new x=new"),
     ("import FILE --sync p/ --delete-at-most 1", "a=new n=new x=new"),
     ("revert --prefix p/ --to BEFORE --yes", "a=first g=first x=first"),
     ("revert --prefix p/ --undo UNDO --yes", "a=old b=old g=first x=old"),
@@ -24,14 +26,16 @@ struct Scene {
 }
 
 impl Scene {
-    async fn new(job: &str, place: &Place) -> Scene {
+    fn new(job: &str, place: &Place) -> Scene {
         let cluster = Cluster::new();
         cluster.split("p/m");
         ["p/a", "p/g", "p/x"].into_iter().for_each(|key| cluster.store(key, "first"));
         let before = cluster.state().timestamp.0.to_string();
 
-        let deletion = format!("{before}-0123456789ab");
-        run_command(&cluster, &["delete", "--prefix", "p/g", "--job", &deletion]).await;
+        let deletion = format!("{before}-0a0a0a0a0a0a");
+        cluster.state().change(vec![Mutation::Delete { key: "p/g".into() }]);
+        let deleted_at = cluster.state().timestamp;
+        cluster.state().tags.insert(deleted_at, JobTag([10; 6]));
         ["p/a", "p/b", "p/x"].into_iter().for_each(|key| cluster.store(key, "old"));
 
         let input = jsonl(&[("p/a", "new"), ("p/n", "new"), ("p/x", "new")]);
@@ -73,7 +77,7 @@ async fn at_each_step(disturb: impl AsyncFn(Scene, Paused, &str, String)) {
     let place = Place::new();
     for (job, whole) in JOBS {
         for step in 0.. {
-            let scene = Scene::new(job, &place).await;
+            let scene = Scene::new(job, &place);
             let Some(paused) = scene.pause(step).await else {
                 assert_eq!(scene.keys(), whole, "{job}");
                 break;
@@ -142,4 +146,32 @@ async fn a_write_of_a_client_during_a_job_stays_or_is_restored_by_the_undo() {
         assert_eq!(scene.keys(), "a=old b=old x=client", "{case}");
     })
     .await;
+}
+
+#[tokio::test]
+async fn the_continuation_of_an_import_refuses_an_input_whose_stored_part_has_changed() {
+    let place = Place::new();
+    let rows = |first, last| jsonl(&[("p/a", first), ("p/n", "new"), ("p/x", last)]);
+    for job in ["import FILE --in-flight 1", "import - --in-flight 1"] {
+        let scene = Scene::new(job, &place);
+        scene.cluster.state().puts_left = Some(2);
+        let continuation = printed_command(&scene.run(&[]).await.err, "to continue").unwrap();
+        scene.cluster.state().puts_left = None;
+
+        for (input, code, expected) in [
+            (rows("other", "other"), 3, "a=new b=old n=new x=old"),
+            (String::new(), 3, "a=new b=old n=new x=old"),
+            (rows("new", "mended"), 0, "a=new b=old n=new x=mended"),
+        ] {
+            std::fs::write(place.file("input"), &input).unwrap();
+            let result = run_words(&scene.cluster, &continuation, &[], &input).await;
+            assert_eq!((result.code, scene.keys().as_str()), (code, expected), "{job}: {}", result.err);
+            assert_eq!(
+                result.err.contains("has changed since the interrupted import"),
+                code == 3,
+                "{}",
+                result.err
+            );
+        }
+    }
 }

@@ -81,6 +81,9 @@ pub struct ImportArgs {
     /// First line to import, to continue an interrupted import
     #[arg(long, value_name = "LINE", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     pub(super) from_line: u64,
+    /// Refuse the input unless its lines before --from-line are those of the interrupted import that has printed this number
+    #[arg(long, value_name = "NUMBER", requires = "from_line")]
+    pub(super) checksum: Option<u64>,
     #[command(flatten)]
     pub(super) continued: JobArgs,
     /// Count the new, changed and equal keys, but change nothing
@@ -115,8 +118,9 @@ impl ImportArgs {
     /// The same import from this line on. A sync begins again.
     pub(super) fn continuation(&self, line: u64, context: &Context) -> String {
         let job = self.continued.job.map(|job| ("job", job.to_string()));
+        let checksum = self.checksum.map(|checksum| ("checksum", checksum.to_string()));
         let from_line = self.sync.is_none().then(|| ("from-line", line.to_string()));
-        self.command(&Vec::from_iter(job.into_iter().chain(from_line)), context)
+        self.command(&Vec::from_iter(job.into_iter().chain(checksum).chain(from_line)), context)
     }
 
     /// The same import as a part of the job with this undo.

@@ -60,7 +60,9 @@ impl<'a> Input<'a> {
         // All keys of an etcd keyspace are imported together.
         let from_line =
             if record_mapper.within().is_some_and(Keyspace::is_for_etcd) { 1 } else { args.from_line };
-        let reading = Reading { from_line, format: args.format.format(), advisor: args.advisor(context) };
+        let checksum = args.checksum.filter(|_| from_line > 1);
+        let reading =
+            Reading { from_line, checksum, format: args.format.format(), advisor: args.advisor(context) };
 
         let name = args.file.clone();
         let (source, is_file) = open_source(&name, context)?;
@@ -200,7 +202,7 @@ async fn map_all(
                 continue;
             };
             let is_bad = content.is_err();
-            let item = Item { line: item.line, bytes: item.bytes, content };
+            let item = Item { line: item.line, bytes: item.bytes, checksum: item.checksum, content };
             if records.send(item).await.is_err() || is_bad {
                 return;
             }

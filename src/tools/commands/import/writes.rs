@@ -3,6 +3,7 @@
 //! Records of one shard share a write. Writes run concurrently, but the last record of a key wins. Storing a
 //! record twice is harmless, so an interrupted import continues at the first line that may be missing.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -98,6 +99,8 @@ pub(super) struct Import<'a> {
     /// The first line that may not be stored.
     resume: Option<u64>,
     last_line: u64,
+    /// Lines with their checksums, at least from the last one before any that may not be stored.
+    checksums: VecDeque<(u64, u64)>,
     /// Only for rows.
     keys: Option<KeyTally>,
     pub(super) table: Option<TableSummary>,
@@ -127,6 +130,7 @@ impl<'a> Import<'a> {
             before: args.continued.job.map(|job| job.start),
             resume: None,
             last_line: args.from_line - 1,
+            checksums: VecDeque::new(),
             keys: args.format.has_rows().then(KeyTally::new),
             table: None,
             stop: None,
@@ -201,6 +205,7 @@ impl<'a> Import<'a> {
         match item.content {
             Ok(Record { key, value, ttl, .. }) => {
                 self.last_line = line;
+                self.keep_checksum(line, item.checksum);
                 if let Some(keys) = &mut self.keys {
                     keys.add(&key, 0);
                 }
@@ -209,6 +214,17 @@ impl<'a> Import<'a> {
             }
             Err(failure) => self.stop = Some(Stop::BadLine { line, failure }),
         }
+    }
+
+    fn keep_checksum(&mut self, line: u64, checksum: u64) {
+        // The search for the first busy line takes long, so it is done only before the list would grow.
+        if self.checksums.len() == self.checksums.capacity() {
+            let first_open = self.batches.first_busy().unwrap_or(line).min(self.resume.unwrap_or(line));
+            let stored = self.checksums.partition_point(|(line, _)| *line < first_open);
+            self.checksums.drain(..stored.saturating_sub(1));
+            self.checksums.reserve(self.checksums.len());
+        }
+        self.checksums.push_back((line, checksum));
     }
 
     fn start_writes(&mut self) {
@@ -292,6 +308,8 @@ impl<'a> Import<'a> {
     fn into_failure(mut self, stop: Stop, args: &ImportArgs, context: &Context) -> Failure {
         let unsent = self.batches.unsent().map(|entry| entry.number).min();
         self.resume_at(unsent.unwrap_or(self.last_line + 1));
+        let has_no_record =
+            self.last_line == 0 || self.checksums.is_empty() && matches!(stop, Stop::Unreadable(_));
         let mut failure = match stop {
             Stop::BadLine { line, failure } => {
                 self.resume_at(line);
@@ -309,7 +327,7 @@ impl<'a> Import<'a> {
         // The request id is not needed: storing the record again is harmless.
         failure = failure.of_several_requests();
         // The message can end with a command for input of another format.
-        if self.last_line == 0 && failure.kind == "INVALID" {
+        if has_no_record && failure.kind == "INVALID" {
             return failure.with_context("nothing was imported");
         }
 
@@ -318,9 +336,11 @@ impl<'a> Import<'a> {
             1 => "1 record was".to_owned(),
             records => format!("{records} records were"),
         };
+        let last_stored = self.checksums.iter().rfind(|(stored, _)| *stored < line);
+        let checksum = last_stored.map(|(_, checksum)| *checksum).or(args.checksum);
         let without_etcd = args.without_etcd || failure.kind == etcd_import::IN_USE;
-        let command =
-            ImportArgs { without_etcd, ..args.continuing(self.undo.as_ref()) }.continuation(line, context);
+        let command = ImportArgs { without_etcd, checksum, ..args.continuing(self.undo.as_ref()) }
+            .continuation(line, context);
         failure.message =
             failure.message.map(|message| format!("{message}; {records} stored; to continue: {command}"));
         failure.with_undo(self.undo.as_ref())

@@ -36,6 +36,8 @@ pub struct Item<T> {
     pub line: u64,
     /// Length, including the line end.
     pub bytes: u64,
+    /// That of all records up to this line.
+    pub checksum: u64,
     /// The parsed content.
     pub content: T,
 }
@@ -58,6 +60,8 @@ pub struct Found {
 #[derive(Debug, Clone)]
 pub struct Reading {
     pub from_line: u64,
+    /// That of a line before `from_line`, as the interrupted import has read it.
+    pub checksum: Option<u64>,
     pub format: Format,
     pub advisor: Advisor,
 }
@@ -171,11 +175,16 @@ impl Parts {
             Parts::Lines(lines) => lines.next()?,
             Parts::Objects(objects) => objects.next()?,
             Parts::Table(table) => {
-                let item = |Row { line, bytes, record }| Item { line, bytes, content: Part::Row(record) };
+                let item = |Row { line, bytes, record }| Item {
+                    line,
+                    bytes,
+                    checksum: 0,
+                    content: Part::Row(record),
+                };
                 return Ok(table.next()?.map(item));
             }
         };
-        Ok(json.map(|(line, bytes, text)| Item { line, bytes, content: Part::Json(text) }))
+        Ok(json.map(|(line, bytes, text)| Item { line, bytes, checksum: 0, content: Part::Json(text) }))
     }
 
     fn has_buffered_record(&self) -> bool {
@@ -232,7 +241,7 @@ impl Items {
 
     /// The next line that is not blank, parsed or with the reason why it is invalid.
     fn next(&mut self) -> io::Result<Option<Item<Result<Line, String>>>> {
-        while let Some(Item { line, bytes, content }) = self.parts.next()? {
+        while let Some(Item { line, bytes, content, .. }) = self.parts.next()? {
             let (mut content, text) = match content {
                 Part::Json([]) => continue,
                 Part::Json(text) => (parse(text, &self.reading.format), text),
@@ -241,8 +250,12 @@ impl Items {
             if matches!(self.reading.format, Format::Records(Dialect::Consul)) && content.is_ok() {
                 content = check_namespace(&mut self.namespace, text).and(content);
             }
+            if line >= self.reading.from_line {
+                check_skipped(&self.reading)?;
+            }
             if let Ok(Line::Record(record)) = &content {
-                self.contents.add(record);
+                self.contents.add(line, record);
+                self.reading.checksum.take_if(|expected| *expected == self.contents.checksum);
             }
             if line < self.reading.from_line && !is_of_etcd(&content) {
                 continue;
@@ -253,9 +266,9 @@ impl Items {
                 content = Err(self.explain(reason, text));
             }
             self.is_first = false;
-            return Ok(Some(Item { line, bytes, content }));
+            return Ok(Some(Item { line, bytes, checksum: self.contents.checksum, content }));
         }
-        Ok(None)
+        check_skipped(&self.reading).map(|()| None)
     }
 
     fn explain(&mut self, reason: String, text: Vec<u8>) -> String {
@@ -291,6 +304,19 @@ impl Items {
     }
 }
 
+/// Fails unless the skipped lines have had the expected checksum. A continuation would mix two inputs.
+fn check_skipped(reading: &Reading) -> io::Result<()> {
+    if reading.checksum.is_none() {
+        return Ok(());
+    }
+    let reason = format!(
+        "the input before line {} has changed since the interrupted import; to import all of it, leave out --checksum and \
+         --from-line",
+        reading.from_line
+    );
+    Err(io::Error::new(io::ErrorKind::InvalidData, reason))
+}
+
 /// Keys of several namespaces would overwrite each other.
 fn check_namespace(first: &mut Option<String>, text: &[u8]) -> Result<(), String> {
     let namespace = records::consul_namespace(text);
@@ -322,7 +348,12 @@ mod tests {
         let (sender, mut groups) = mpsc::channel(1_000);
         let error = read_items(
             io::Cursor::new(text).chain(Broken),
-            Reading { from_line: 1, format: Format::Records(Dialect::Quorate), advisor: Advisor::default() },
+            Reading {
+                from_line: 1,
+                checksum: None,
+                format: Format::Records(Dialect::Quorate),
+                advisor: Advisor::default(),
+            },
             &sender,
         )
         .unwrap_err();
