@@ -16,6 +16,7 @@ mod moments;
 mod place;
 mod placing;
 mod positions;
+mod repeated_restores;
 mod revert;
 mod scheduled;
 mod tables;
