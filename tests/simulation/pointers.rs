@@ -4,6 +4,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use quorate::client::kv::{ScanOptions, WriteOptions};
 use quorate::client::transaction::FunctionError;
 use quorate::client::{Kv, Transaction};
@@ -36,6 +37,8 @@ pub enum Reading {
     ScanThenGet,
     TwoScans,
     OneScan,
+    /// Outside of a transaction.
+    Page,
 }
 
 /// The numbers that a reader has seen together.
@@ -82,11 +85,15 @@ pub async fn write(first: &Kv, second: &Kv) {
 }
 
 impl Reading {
-    pub const ALL: [Reading; 3] = [Reading::ScanThenGet, Reading::TwoScans, Reading::OneScan];
+    pub const ALL: [Reading; 4] = [Reading::ScanThenGet, Reading::TwoScans, Reading::OneScan, Reading::Page];
 
     /// Reads once. A read that fails shows nothing.
     pub async fn violation(self, kv: &Kv) -> Option<String> {
-        let Seen { data, pointer } = kv.transact(|txn| self.read_in(txn)).await.ok()?.returned;
+        let Seen { data, pointer } = if matches!(self, Reading::Page) {
+            read_page(kv).await?
+        } else {
+            kv.transact(|txn| self.read_in(txn)).await.ok()?.returned
+        };
         (pointer > data).then(|| format!("{self:?} shows the pointer {pointer} with the data {data}"))
     }
 
@@ -101,6 +108,16 @@ impl Reading {
         let found = txn.get_many([DATA, POINTER]).await?;
         Ok(Seen { data: number_in(found[0].as_ref()), pointer: number_in(found[1].as_ref()) })
     }
+}
+
+/// `None` unless one page has the whole range.
+async fn read_page(kv: &Kv) -> Option<Seen> {
+    let page = kv.scan(ScanOptions::of(both_keys())).next().await?.ok().filter(|page| page.rest.is_none())?;
+    let number_of = |key: Key| {
+        let found = page.items.iter().find(|item| item.key == key);
+        number_in(found.map(|item| &item.versioned.value))
+    };
+    Some(Seen { data: number_of(DATA), pointer: number_of(POINTER) })
 }
 
 fn both_keys() -> KeyRange {

@@ -19,7 +19,7 @@ use crate::time_limits::clients;
 
 /// A job's key is in the first shard and the number of jobs in the last one. The queue stays short.
 async fn produce(kv: Kv, producer: usize) {
-    for job in 0.. {
+    for job in 0..u64::MAX {
         let key = format!("a/job/{job:06}/{producer}");
         let count = |amount| Operation::Add { key: format!("z/jobs/{producer}").into(), amount };
         let put = Operation::Put { key: key.clone().into(), value: "work".into() };
@@ -101,7 +101,7 @@ fn no_reader_sees_a_write_without_an_earlier_one_with_clocks_five_seconds_apart(
             }
         });
         let (kv, _) = clients(cluster, &clock);
-        for reading in Reading::ALL.into_iter().cycle().take(60) {
+        for reading in Reading::ALL.into_iter().cycle().take(80) {
             assert_eq!(reading.violation(&kv).await, None);
         }
     });
