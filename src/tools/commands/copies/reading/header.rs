@@ -16,6 +16,7 @@ use crate::commands::copies::reading::lines::BYTE_ORDER_MARK;
 
 /// The header must be among so many lines that are not empty.
 const SEARCHED_LINES: usize = 100;
+const WORDS_OF_TOTALS: [&str; 5] = ["total", "totals", "subtotal", "grand total", "sum"];
 const NOT_UTF_8: &str = "the text is not UTF-8; save the file as UTF-8, which Excel calls \"CSV UTF-8\"";
 
 /// A row at the beginning of a table, as it reads with one of the separators.
@@ -286,6 +287,13 @@ impl Header {
             let cell = cell.strip_prefix(' ').filter(|_| self.has_spaces && *index > 0).unwrap_or(&cell);
             columns::trimmed(cell) != cell
         })
+    }
+
+    /// Such a row is still stored, since `total` can also be a real key.
+    pub(super) fn may_be_totals(&self, cells: &ByteRecord) -> bool {
+        let cell = cells.get(self.key_columns[0]).unwrap_or_default().trim_ascii();
+        let cell = cell.strip_suffix(b":").unwrap_or(cell);
+        WORDS_OF_TOTALS.iter().any(|word| cell.eq_ignore_ascii_case(word.as_bytes()))
     }
 
     /// Whether a row's last cell is a part of its key or value.

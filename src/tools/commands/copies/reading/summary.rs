@@ -16,6 +16,7 @@ pub struct TableSummary {
     pub(super) multiline_cells: Occurrences,
     /// Rows with white space around a cell of their key.
     pub(super) padded_keys: Occurrences,
+    pub(super) rows_of_totals: Occurrences,
     /// The meaning that was guessed, and the line that has shown it.
     pub(super) quotes: Option<(Quotes, u64)>,
     pub(super) is_first_column_left_out: bool,
@@ -96,6 +97,9 @@ impl TableSummary {
         }
         if self.padded_keys.count > 0 {
             remarks.push(self.padded_keys.text("key", "with spaces around a cell"));
+        }
+        if self.rows_of_totals.count > 0 {
+            remarks.push(self.rows_of_totals.text("row", "that may hold totals, taken as data"));
         }
         if self.may_be_cut_off {
             remarks.push("the last row has no line end, and may be cut off".to_owned());

@@ -199,6 +199,7 @@ impl Table {
         let multiline = self.cells.iter().filter(|cell| cell.iter().any(is_line_end)).count();
         self.summary.multiline_cells.add(multiline, line);
         self.summary.padded_keys.add(usize::from(self.header.has_padded_key(&self.cells)), line);
+        self.summary.rows_of_totals.add(usize::from(self.header.may_be_totals(&self.cells)), line);
         self.summary.is_first_column_left_out |= self.header.leaves_out_first_cell(&self.cells);
         self.header.record(&self.cells)
     }

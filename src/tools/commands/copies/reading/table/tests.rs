@@ -184,6 +184,7 @@ fn the_summary_names_each_guess_and_counts_each_line_without_a_record() {
         ("name, sku\na, b\n", format!("{clean}; the space after each separator is left out")),
         ("sku\tname\na\t5\"\n", format!("{clean}; read as with --quotes text, because of line 2")),
         ("sku,name\na ,b\n", format!("{clean}; 1 key with spaces around a cell (first in line 2)")),
+        ("sku,n\nTotal,3\n", format!("{clean}; 1 row that may hold totals, taken as data (first in line 2)")),
         ("sku,name\na,b", format!("{clean}; the last row has no line end, and may be cut off")),
     ] {
         for line_end in ["\n", "\r\n", "\r"] {
