@@ -752,7 +752,7 @@ pub mod check_ranges_request {
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Delay {
         /// For a reader whose checks keep failing. The node lets the writes in the ranges end, and then delays all further ones for
-        /// 250 ms. No result depends on it. The value is a random number other than 0 that names the delay.
+        /// 250 to 750 ms. No result depends on it. The value is a random number other than 0 that names the delay.
         #[prost(uint64, tag = "4")]
         BeginDelay(u64),
         /// Ends the delay with this name and the same ranges.
