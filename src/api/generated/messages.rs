@@ -2309,7 +2309,7 @@ pub struct SplitShardResponse {
 /// Adds a replica to a shard.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AddReplicaRequest {
-    /// The shard id; at least 1.
+    /// The shard id; 0 is placement.
     #[prost(uint64, tag = "1")]
     pub shard: u64,
     /// The id of the node for the new replica. The node must not have a replica of the shard.
@@ -2329,7 +2329,7 @@ pub struct AddReplicaResponse {
 /// Removes a replica from a shard.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveReplicaRequest {
-    /// The shard id; at least 1.
+    /// The shard id; 0 is placement.
     #[prost(uint64, tag = "1")]
     pub shard: u64,
     /// The replica id. The call succeeds if the replica was removed already.

@@ -194,10 +194,7 @@ fn decode_optional_timestamp(timestamp: u64) -> Option<Timestamp> {
 }
 
 pub fn add_replica_of(request: v1::AddReplicaRequest) -> Result<ForCluster<AddReplica>> {
-    let add = AddReplica {
-        shard: ShardId(numbered("shard", request.shard)?),
-        node: NodeId(numbered("node", request.node)?),
-    };
+    let add = AddReplica { shard: ShardId(request.shard), node: NodeId(numbered("node", request.node)?) };
     Ok((add, decode_cluster_id(&request.cluster_id)?))
 }
 
@@ -207,7 +204,7 @@ pub fn add_replica_out(add: AddReplica, cluster: Option<ClusterId>) -> v1::AddRe
 
 pub fn remove_replica_of(request: v1::RemoveReplicaRequest) -> Result<ForCluster<ReplicaName>> {
     let name = ReplicaName {
-        shard: ShardId(numbered("shard", request.shard)?),
+        shard: ShardId(request.shard),
         replica: ReplicaId(numbered("replica", request.replica)?),
     };
     Ok((name, decode_cluster_id(&request.cluster_id)?))
