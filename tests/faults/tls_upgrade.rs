@@ -1,11 +1,8 @@
 //! A cluster of the last release with TLS and users is upgraded and gets a second certificate, while that release's commands write.
-//! A certificate without a user works until all nodes are upgraded and none has `--accept-certified`.
+//! A certificate without a user is refused all the time.
 
 use std::cell::Cell;
 use std::path::Path;
-use std::time::Duration;
-
-use tokio::time::sleep;
 
 use crate::support::site::Site;
 use crate::support::tls::use_certificates;
@@ -13,7 +10,7 @@ use crate::support::{READY, Rig};
 use crate::upgrade::earlier_program;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn users_outlast_an_upgrade_and_a_certificate_without_a_user_does_not() {
+async fn users_outlast_an_upgrade_and_a_certificate_without_a_user_stays_refused() {
     let Some(earlier) = earlier_program() else {
         return;
     };
@@ -69,27 +66,21 @@ async fn users_outlast_an_upgrade_and_a_certificate_without_a_user_does_not() {
 
 async fn upgrade(rig: &mut Rig, site: &Site) {
     let dir = site.directory.path();
-    let put =
-        format!("quorate put a 1 --endpoints {} --timeout 60s --tls-dir certs/stranger", rig.endpoints());
     rig.processes.use_binary(Path::new(env!("CARGO_BIN_EXE_quorate")));
-    for (node, options) in [(0, &[][..]), (1, &[]), (2, &["--accept-certified"])] {
-        restart_with_second_certificate(rig, dir, node, options).await;
-        // Placement would refuse the certificate within this time.
-        sleep(Duration::from_secs(3)).await;
-        site.run(&put).await;
-    }
-    let is_announced = |line: &str| line.contains("will be refused") && line.contains("stranger");
-    assert!((0..3).any(|node| rig.processes.log(node).lines().any(is_announced)));
+    for node in 0..3 {
+        restart_with_second_certificate(rig, dir, node).await;
 
-    restart_with_second_certificate(rig, dir, 2, &[]).await;
-    site.until(&format!("{put} 2>&1 | grep 'stranger belongs to no user'")).await;
+        let address = rig.processes.client_address(node);
+        let put = format!("quorate put a 1 --endpoints {address} --timeout 60s --tls-dir certs/stranger");
+        site.run(&format!("{put} 2>&1 | grep 'stranger belongs to no user'")).await;
+    }
 }
 
-async fn restart_with_second_certificate(rig: &mut Rig, dir: &Path, node: usize, options: &[&str]) {
+async fn restart_with_second_certificate(rig: &mut Rig, dir: &Path, node: usize) {
     let own = format!("--tls-dir={}/certs/n{}", dir.display(), node + 1);
     let external = format!("--external-tls-dir={}/kv", dir.display());
     rig.processes.terminate(node, READY).await.unwrap();
-    rig.processes.set_arguments(node, &[&[own.as_str(), external.as_str()], options].concat());
+    rig.processes.set_arguments(node, &[own.as_str(), external.as_str()]);
     rig.processes.start(node).unwrap();
     rig.ready(&[0, 1, 2]).await;
 }
