@@ -230,10 +230,7 @@ fn versions(seen: &Observations) -> Option<Finding> {
         nodes: Vec::new(),
         summary: "The nodes run different releases.".to_owned(),
         evidence: format!("{}.", listed.collect::<Vec<_>>().join("; ")),
-        next_step:
-            "Finish the upgrade as docs/upgrading.md says. After the last node, a cluster with users refuses \
-                    certificates without a user, unless a node has --accept-certified."
-                .to_owned(),
+        next_step: "Finish the upgrade as docs/upgrading.md says.".to_owned(),
     })
 }
 
