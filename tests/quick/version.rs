@@ -13,6 +13,9 @@ fn all_parts_of_the_release_have_one_version() {
         ("docs/deployment.md", format!("quorate-{version}-")),
         ("docs/clients.md", format!("version = \"{version}\"")),
         ("docs/kubernetes.md", format!("QUORATE_TAG={version} ")),
+        // With the tag of an earlier release, the chart does not prune users.
+        ("docs/kubernetes.md", format!(" tag: {version}")),
+        ("docs/kubernetes.md", format!("image.tag={version} ")),
         ("docs/upgrading.md", version.to_owned()),
     ] {
         assert!(fs::read_to_string(path).unwrap().contains(&text), "{path} lacks {text:?}");
