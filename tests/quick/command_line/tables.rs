@@ -83,7 +83,8 @@ async fn the_last_row_of_a_key_wins_and_the_others_are_counted() {
 
 #[tokio::test]
 async fn each_result_says_how_the_table_was_read() {
-    let (cluster, file) = (Cluster::new(), InputFile::new("Prices\nsku,price\na,1\n"));
+    let cluster = Cluster::new();
+    let file = InputFile::new("Prices\nsku,price\na,1\n");
     for more in [&["--dry-run"][..], &[], &SYNC[4..]] {
         let result = file.import(&cluster, &[&SYNC[..4], more].concat()).await;
         assert!(result.out().contains("; header in line 2 with 2 columns, 1 line skipped"), "{result:?}");
@@ -95,7 +96,8 @@ async fn each_result_says_how_the_table_was_read() {
 
 #[tokio::test]
 async fn a_pipe_stores_no_line_between_a_title_and_the_header() {
-    let (cluster, text) = (Cluster::new(), "SKU,all\nDate,today\nsku,price\na,1\n");
+    let cluster = Cluster::new();
+    let text = "SKU,all\nDate,today\nsku,price\na,1\n";
     let words = ["import", "-", "--key", "p/{sku}"];
     let refused = run_with_stdin(&cluster, &words, text.as_bytes()).await;
     assert!(refused.code == 3 && refused.err.contains("--header-line 3"), "{}", refused.err);
@@ -230,13 +232,15 @@ async fn a_sync_that_would_delete_more_than_its_limit_writes_nothing() {
 
 #[tokio::test]
 async fn a_sync_asks_at_a_terminal_before_it_deletes() {
-    let (cluster, file) = (catalog(), InputFile::new(&table(11..40)));
+    let cluster = catalog();
+    let file = InputFile::new(&table(11..40));
     let question = "would delete p/10\nheader in line 1 with 2 columns, 0 lines skipped, 0 cells with several lines\n\
         the input lacks 1 of 30 keys. Delete them?";
     for (answer, keys_left) in [("\n", 31), ("y\n", 30)] {
         let words = ["quorate", "--endpoints", "n1:7400", "import", &file.path()];
         let cli = cli::parse(words.iter().chain(&SYNC[..6]).map(Into::into).collect()).unwrap();
-        let (nodes, err) = (cluster.clone(), Shared::default());
+        let nodes = cluster.clone();
+        let err = Shared::default();
         let channel = move || Arc::new(nodes.clone()) as _;
         let mut environment =
             Environment::new(channel, ids, answer.as_bytes(), Shared::default(), err.clone());
@@ -268,7 +272,8 @@ async fn no_limit_lets_a_sync_take_empty_input_or_a_row_that_is_cut_off() {
 async fn a_sync_with_a_short_prefix_names_the_keys_of_other_programs_and_keeps_them() {
     let records: String = (11..40).map(|sku| format!("{{\"key\":\"p/{sku}\",\"value\":\"10\"}}\n")).collect();
     for (content, format) in [(table(11..40), &SYNC[..4]), (records, &[])] {
-        let (cluster, file) = (catalog(), InputFile::new(&content));
+        let cluster = catalog();
+        let file = InputFile::new(&content);
         cluster.store("prices", "stay");
         let before = texts(&cluster);
 

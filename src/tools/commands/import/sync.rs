@@ -221,7 +221,9 @@ impl<'a> Reload<'a> {
         let difference = |wanted: Option<KeyVersion>, present: Option<KeyVersion>| {
             survey.add(wanted.as_ref(), present.as_ref());
             let difference = sync_difference(wanted, present);
-            if let (Difference::Replace(planned), None) = (&difference, &survey.foreign_key) {
+            if survey.foreign_key.is_none()
+                && let Difference::Replace(planned) = &difference
+            {
                 let key = self.selection.user_key(planned.key());
                 survey.foreign_key = Some(key).filter(|key| !survey.own_keys.contains(key));
             }

@@ -279,7 +279,9 @@ impl<'a> Import<'a> {
 
     /// Prints the result.
     pub(super) fn finish(mut self, args: &ImportArgs, context: &Context) -> Result<(), Failure> {
-        if let (Some(undo), Some(before)) = (&mut self.undo, self.before) {
+        if let Some(undo) = &mut self.undo
+            && let Some(before) = self.before
+        {
             undo.print_moment(before, context);
         }
         if let Some(stop) = self.stop.take() {
