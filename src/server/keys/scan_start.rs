@@ -36,8 +36,10 @@ const PATIENCE: Duration = Duration::from_secs(1);
 const FULL_PAGE_PATIENCE: Duration = Duration::from_secs(3);
 const FULL_PAGE_KEYS: u32 = 1_000;
 /// The most by which the moment of several pages is behind the clock. An older one could leave the history with the next write.
-/// The clock itself would make leaders wait whose clocks are a little behind.
-const MOMENT_AGE_MS_MAX: u64 = 250;
+/// A newer one would be ahead of overloaded shards, so that the first page would have to be read again.
+const MOMENT_AGE_MS_MAX: u64 = 3_000;
+/// The same if a shard has not answered. The scan fails at that shard if it has a write above the moment.
+const PARTIAL_MOMENT_AGE_MS_MAX: u64 = 250;
 /// An idle shard that is further behind another one of a page gets a log entry. Otherwise the timestamp of the page would be
 /// older than the history of the busy shard, and no watch could begin there.
 const SPREAD_MS_MAX: u64 = 60_000;
@@ -261,7 +263,8 @@ impl<'a> ScanStart<'a> {
 
     /// For the answers of all shards that are not in the cut.
     fn moment_of(&self, survey: &Survey) -> Moment {
-        let recent = Timestamp::from_wall(self.host.clock.wall_ms().saturating_sub(MOMENT_AGE_MS_MAX));
+        let age_ms = if survey.unanswered.is_some() { PARTIAL_MOMENT_AGE_MS_MAX } else { MOMENT_AGE_MS_MAX };
+        let recent = Timestamp::from_wall(self.host.clock.wall_ms().saturating_sub(age_ms));
         Moment {
             at: recent.max(survey.highest).max(self.cut.highest()),
             unanswered: survey.unanswered.clone(),
