@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
-use quorate::client::kv::{ScanOptions, WriteOptions};
+use quorate::client::kv::{ReadOptions, ScanOptions, WriteOptions};
 use quorate::client::{Admin, Kv};
 use quorate::env::clock::Clock;
 use quorate::types::keyspace::{Buckets, Keyspace, Layout};
@@ -89,6 +89,22 @@ fn a_page_never_shows_a_write_without_an_earlier_one_in_a_shard_that_is_ahead() 
             assert!((0..=1).contains(&(data - pointer)), "a page shows {data} and {pointer} together");
         }
         assert!(writers.try_join_next().is_none(), "the writer has failed");
+    });
+}
+
+#[test]
+fn a_write_in_a_shard_that_is_ahead_is_below_later_writes_in_its_other_shards() {
+    simulated(async |cluster| {
+        let (kv, _) = clients(cluster, &three_shards(cluster).await);
+        move_ahead(cluster, &kv, "a").await;
+        slow_down(cluster, 30);
+
+        let puts = ["a", "z"].map(|key| Operation::Put { key: key.into(), value: "".into() });
+        kv.write(Vec::new(), puts.into(), WriteOptions::default()).await.unwrap();
+        let reached = last_timestamp(cluster, "z");
+
+        let version = kv.get("a".into(), ReadOptions::default()).await.unwrap().found.unwrap().version;
+        assert!(reached >= version, "the next write could get a lower version");
     });
 }
 

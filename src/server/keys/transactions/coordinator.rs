@@ -11,12 +11,13 @@
 //! at once. The write then waits between its attempts, where it has no place in a window.
 //!
 //! The client gets its answer after the commit. Afterwards the intents become versions. If that fails, `recovery.rs` does
-//! it.
+//! it. While the version is ahead of the clock, the answer waits for that: see [`coordinate`].
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join_all, maybe_done};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::debug;
 
@@ -68,6 +69,9 @@ const PAUSE_STUCK: Duration = Duration::from_millis(500);
 const AHEAD_MS_MAX: u64 = 1_000;
 
 /// Writes, answers, and finishes the write in the other shards.
+///
+/// They learn the version only then. If it is ahead of the clocks, they could give a lower one to a write that begins after the
+/// answer, and a read between the two versions would show only the later write. So such a write is finished first.
 pub(super) async fn coordinate(node: HostCell, pending: Arc<PendingWrite>) {
     let PendingWrite { write, until, answer } = &*pending;
     let Ok(host) = node.get() else {
@@ -77,12 +81,22 @@ pub(super) async fn coordinate(node: HostCell, pending: Arc<PendingWrite>) {
     let coordinator = Coordinator { host, write, until: *until };
     let (result, unfinished) = coordinator.run(|| answer.is_closed()).await;
 
+    let version = unfinished.as_ref().and_then(|unfinished| unfinished.committed);
+    let is_ahead = version.is_some_and(|version| version.wall_ms() > host.clock.wall_ms());
+    let mut finishing = pin!(maybe_done(async {
+        if let Some(unfinished) = unfinished {
+            // Giving up on a slow shard would free the place for a new write, and leave the intents to more costly steps.
+            unfinished.finish(host, SLOW_STEP_TIME).await;
+        }
+    }));
+    if is_ahead && !is_injected("answer-ahead-of-other-shards") {
+        let wait_max = FINISH_MAX.min(until.saturating_duration_since(Instant::now()) / 2);
+        let _ = timeout(wait_max, finishing.as_mut()).await;
+    }
+
     // A caller that has given up repeats the write with the same id.
     answer.send_replace(Some(result));
-    if let Some(unfinished) = unfinished {
-        // Giving up on a slow shard would free the place for a new write, and leave the intents to more costly steps.
-        unfinished.finish(host, SLOW_STEP_TIME).await;
-    }
+    finishing.await;
 }
 
 type WriteResult = Result<(WriteAnswer, Answered)>;
