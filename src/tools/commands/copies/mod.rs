@@ -10,6 +10,8 @@ pub mod export;
 mod gauges;
 pub mod backup_keys;
 pub mod backup_common;
+mod backup_plan;
+mod backup_finish;
 pub mod backup_create;
 pub mod backup_list;
 pub mod backup_prune;

@@ -26,11 +26,12 @@ use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::render::counted;
 use crate::commands::copies::backup_common::open_store;
-use crate::commands::copies::backup_create::{Created, Kind, NOT_CONTINUED, Order};
+use crate::commands::copies::backup_create::Created;
+use crate::commands::copies::backup_plan::{Kind, NOT_CONTINUED, Order};
 use crate::commands::copies::backup_prune::Deletion;
 use crate::commands::copies::backup_run::metrics::{Metrics, Values};
 use crate::commands::copies::backup_run::{RunArgs, node, prove};
-use crate::commands::copies::{backup_create, backup_prune};
+use crate::commands::copies::{backup_create, backup_plan, backup_prune};
 
 /// The pause after a failure.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_secs(30);
@@ -120,7 +121,7 @@ impl<'a> Steps<'a> {
         let every = self.args.every;
         let folders = stock.folders();
         // At the start, and not only when a backup is due.
-        backup_create::check_encryption(store, &folders, &KeyRange::ALL, self.args.encryption.unencrypted)
+        backup_plan::check_encryption(store, &folders, &KeyRange::ALL, self.args.encryption.unencrypted)
             .await?;
 
         let wait = stock.until_full(every);
