@@ -381,7 +381,9 @@ async fn a_backup_asks_again_if_no_node_answers_at_first() {
 #[tokio::test]
 async fn a_cluster_and_its_copy_never_share_a_chain() {
     for is_at_same_time in [false, true] {
-        let (original, copy, place) = (Cluster::new(), Cluster::new(), Place::new());
+        let original = Cluster::new();
+        let copy = Cluster::new();
+        let place = Place::new();
         for cluster in [&original, &copy] {
             cluster.store("balance", "100");
         }

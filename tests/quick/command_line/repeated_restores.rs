@@ -16,7 +16,8 @@ struct Source {
 
 impl Source {
     async fn new() -> Source {
-        let (cluster, place) = (Cluster::new(), Place::new());
+        let cluster = Cluster::new();
+        let place = Place::new();
         let mut backups = Vec::new();
         for value in ["first", "second"] {
             for key in ["a", "z", value] {

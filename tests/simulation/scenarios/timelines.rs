@@ -20,9 +20,11 @@ use crate::time_limits::{NODES, kill};
 #[test]
 fn a_standby_follows_restarts_of_its_source_but_no_return_to_a_snapshot() {
     simulated(async |cluster| {
-        let (standby, clock) = (Cluster::started(|_| {}, |_| {}), Clock::virtual_from(EPOCH_MS, 0));
+        let standby = Cluster::started(|_| {}, |_| {});
+        let clock = Clock::virtual_from(EPOCH_MS, 0);
         sleep(SETTLED).await;
-        let (source, copy) = (client(&NODES, cluster, &clock), client(&NODES, &standby, &clock));
+        let source = client(&NODES, cluster, &clock);
+        let copy = client(&NODES, &standby, &clock);
         let start = async || {
             let source = (Source::new(Arc::clone(&source)), ClusterId([1; 16]));
             Run::start(source, Target::new(Arc::clone(&copy))).await.unwrap()

@@ -564,7 +564,8 @@ async fn store_absent(
         claim.maybe_check().await?;
     }
 
-    let (count, writer) = (missing.len(), kv.clone());
+    let count = missing.len();
+    let writer = kv.clone();
     let skipped = in_parallel(async move { replace(&writer, missing, Duration::ZERO).await }).await?;
     Ok(count - skipped.len())
 }

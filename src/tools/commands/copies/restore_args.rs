@@ -136,7 +136,8 @@ impl RestoreArgs {
 
     /// Identifies the repetitions of this command, if they would choose another moment.
     pub(super) fn moving_options(&self) -> Option<String> {
-        let (keyspace, new_name) = (self.keyspace.as_ref(), self.new_name.as_ref());
+        let keyspace = self.keyspace.as_ref();
+        let new_name = self.new_name.as_ref();
         let keys =
             [self.prefix.as_deref(), keyspace.map(KeyspaceName::as_str), new_name.map(KeyspaceName::as_str)];
         Some(json!([self.backup.moving_moment()?, keys]).to_string())

@@ -34,7 +34,8 @@ impl RestorePlan {
     ) -> Result<(), Failure> {
         let RestorePlan { records, bytes, compared, expired, lock_wait } = self;
         let Backup { folder, manifest, .. } = chain.last();
-        let (name, time) = (&folder.name, catalog::time_of(chain.written_up_to()));
+        let name = &folder.name;
+        let time = catalog::time_of(chain.written_up_to());
         let missing = compared.map(|compared| compared.stored);
         let object = json!({
             "backup": name, "cluster": manifest.cluster, "time": time, "records": records, "bytes": bytes,
@@ -70,8 +71,10 @@ pub(super) fn print_result(
     users: &UsersReport,
     context: &Context,
 ) -> Result<(), Failure> {
-    let (name, seconds) = (&chain.last().folder.name, took.as_secs_f64());
-    let (records, time) = (counted(stored, "record"), catalog::time_of(chain.written_up_to()));
+    let name = &chain.last().folder.name;
+    let seconds = took.as_secs_f64();
+    let records = counted(stored, "record");
+    let time = catalog::time_of(chain.written_up_to());
     let line = format!(
         "restored {records} as of {time} from backup {name} in {seconds:.1} s; {skipped} existed and were kept{}",
         remark_on_expired(expired)
