@@ -245,6 +245,10 @@ impl Standby {
         if !self.target.claim(&stored, progress.clone()).await? {
             return Err(Error::unavailable("the standby", "it has changed meanwhile"));
         }
+
+        // A standby that was put back to a snapshot can lack keyspaces that were copied.
+        self.keyspaces.clear();
+
         for name in progress.etcd.keys() {
             self.target.claim_etcd(name).await?;
         }

@@ -8,6 +8,9 @@
 //!
 //! Nodes recognize the writes of a run by this condition. It also puts each write above the last timestamp of the shard
 //! with that key. So raising these shards keeps all writes above [`Progress::whole_at`].
+//!
+//! A write of the progress requires the progress that this process has saved last instead. A claim changes that too, and so does
+//! a return of the standby to a snapshot. Otherwise a run would continue behind the rounds that the standby has lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -68,6 +71,8 @@ pub struct Target {
     /// As saved with the next call of [`Target::save`].
     pub progress: Progress,
     claimed: Timestamp,
+    /// The version of the progress that this process has saved last.
+    saved: Timestamp,
     marks: BTreeMap<KeyspaceName, Timestamp>,
     /// The highest version that this process has written.
     written: Timestamp,
@@ -85,6 +90,7 @@ impl Target {
             sender,
             progress: Progress::default(),
             claimed: Timestamp::MAX,
+            saved: Timestamp::MAX,
             marks: BTreeMap::new(),
             written: Timestamp::ZERO,
             parts: JoinSet::new(),
@@ -151,6 +157,7 @@ impl Target {
             return Ok(false);
         };
         (self.claimed, self.progress, self.marks) = (version, progress, BTreeMap::new());
+        self.saved = version;
         self.written = self.written.max(version);
         Ok(true)
     }
@@ -190,8 +197,9 @@ impl Target {
     }
 
     pub async fn save(&mut self) -> Result<()> {
-        let saved = Operation::Put { key: PROGRESS_KEY, value: self.progress.encode() };
-        let version = write(&self.kv, ((OWNER_KEY, self.claimed), vec![saved])).await?;
+        let put = Operation::Put { key: PROGRESS_KEY, value: self.progress.encode() };
+        let version = write(&self.kv, ((PROGRESS_KEY, self.saved), vec![put])).await?;
+        self.saved = version;
         self.written = self.written.max(version);
         Ok(())
     }
@@ -370,9 +378,10 @@ pub(super) async fn write(kv: &Kv, ((key, version), operations): Batch) -> Resul
     let written = kv.write(vec![Condition::Version { key, version }], operations, WriteOptions::default());
     match written.await?.outcome {
         Outcome::Done { version, .. } => Ok(version),
-        Outcome::ConditionFailed { .. } => {
-            Err(Error::unavailable("the standby", "another process has claimed it"))
-        }
+        Outcome::ConditionFailed { .. } => Err(Error::unavailable(
+            "the standby",
+            "another process has claimed it, or it was put back to a snapshot",
+        )),
     }
 }
 

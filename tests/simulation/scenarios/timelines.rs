@@ -1,4 +1,4 @@
-//! A standby whose source is put back to snapshots of all its machines.
+//! A standby and its source, when one of them is restarted or put back to snapshots of all its machines.
 
 use std::sync::Arc;
 
@@ -61,4 +61,40 @@ fn a_standby_follows_restarts_of_its_source_but_no_return_to_a_snapshot() {
         assert_eq!(run.next().await, Ok(None));
         assert!(!has_key().await);
     });
+}
+
+#[test]
+fn a_standby_that_is_put_back_to_a_snapshot_copies_the_gap_again() {
+    simulated(async |standby| {
+        let source = Cluster::started(|_| {}, |_| {});
+        let clock = Clock::virtual_from(EPOCH_MS, 0);
+        sleep(SETTLED).await;
+        let mut run = after_first_round(&source, standby, &clock).await;
+
+        let images = NODES.map(|node| (node, standby.image(node)));
+        let kv = Kv::new(client(&NODES, &source, &clock));
+        kv.put("key".into(), "value".into(), WriteOptions::default()).await.unwrap();
+        assert_eq!(run.next().await, Ok(None));
+
+        // No round fails meanwhile, as after a restart within the deadline of a request.
+        for (node, image) in images {
+            kill(standby, node);
+            standby.put_back(node, image);
+        }
+        NODES.into_iter().for_each(|node| standby.start(node));
+        sleep(SETTLED).await;
+
+        assert!(run.next().await.is_err(), "the run continues behind the gap");
+        assert_eq!(run.next().await, Ok(None));
+        let options = ReadOptions { read: OWN_STATE, deadline: None };
+        let copied = Kv::new(client(&NODES, standby, &clock)).get("key".into(), options).await.unwrap();
+        assert!(copied.found.is_some());
+    });
+}
+
+async fn after_first_round(source: &Cluster, standby: &Cluster, clock: &Clock) -> Run {
+    let source = (Source::new(client(&NODES, source, clock)), ClusterId([1; 16]));
+    let mut run = Run::start(source, Target::new(client(&NODES, standby, clock))).await.unwrap();
+    assert_eq!(run.next().await, Ok(None));
+    run
 }
