@@ -4,7 +4,7 @@ use super::place::{Place, WITH_KEY, run_advice};
 use super::*;
 
 use quorate::types::request::Mutation;
-use quorate::types::{ClusterId, ShardId};
+use quorate::types::{ClusterId, ShardId, Timestamp};
 
 /// Two shards with the keys `a1`, `a2` and `x`.
 fn filled() -> Cluster {
@@ -69,6 +69,32 @@ async fn a_backup_that_lacks_keys_or_is_of_another_cluster_deletes_nothing() {
     assert_eq!(values(&cluster), right);
     run_command(&cluster, &["keyspace", "create", "h", "--hash"]).await;
     refused(&of_other, &cluster, &from_other, 3, "keyspace h is not the same").await;
+}
+
+#[tokio::test]
+async fn a_backup_of_a_copy_of_the_cluster_is_used_only_if_it_is_asked_for() {
+    // Without a backup of its own, the cluster only lacks the marks of the copy. With one, it has other marks.
+    for has_own_backup in [false, true] {
+        let cluster = filled();
+        let copy = filled();
+        let place = Place::new();
+        copy.state().process = 2;
+        copy.store("a1", "of the copy");
+        let to_copy = back_up(&place, &copy, &[]).await;
+
+        let later = Timestamp::from_wall(copy.state().timestamp.wall_ms() + 1_000);
+        cluster.state().timestamp = later;
+        cluster.state().oldest = later;
+        cluster.store("new", "right");
+        if has_own_backup {
+            place.create(&cluster, &[]).await;
+        }
+        refused(&place, &cluster, &to_copy, 4, "a copy of this cluster").await;
+
+        let asked_for = format!("{to_copy} --from-cluster {}", cluster.state().cluster);
+        let result = place.run_for_text(&cluster, &asked_for.split(' ').collect::<Vec<_>>()).await;
+        assert_eq!(values(&cluster), values(&copy), "{}", result.err);
+    }
 }
 
 #[tokio::test]

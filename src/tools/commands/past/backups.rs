@@ -5,13 +5,18 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
+use tokio::try_join;
 
+use quorate_base::types::timeline::Timeline;
 use quorate_base::types::{ClusterId, Timestamp};
 
 use crate::backup::catalog::{Folder, Scope, time_in};
 use crate::backup::chain::Backup;
+use crate::backup::manifest::Manifest;
 use crate::backup::reader::ReadError;
+use crate::backup::recovery::Recovery;
 use crate::backup::store::Store;
+use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::global::parse_cluster;
@@ -39,6 +44,25 @@ pub(super) struct Backups<'a> {
     args: &'a BackupsArgs,
     pub(super) place: &'a str,
     pub(super) store: Store,
+}
+
+/// Tells the backups of the connected cluster from those of its copies, which have the same id. The default excludes none.
+#[derive(Default)]
+pub(super) struct OwnPast {
+    timeline: Option<Timeline>,
+    recovery: Recovery,
+}
+
+impl OwnPast {
+    /// Whether the backup has a mark that the cluster certainly lacks. A later recovery can have lost the cluster's own marks.
+    pub(super) fn excludes(&self, manifest: &Manifest) -> bool {
+        let Some((own, other)) = self.timeline.as_ref().zip(manifest.timeline.as_ref()) else {
+            return false;
+        };
+
+        let is_ahead = other.continues(own) && !own.continues(other);
+        (is_ahead || own.contradicts(other)) && self.recovery.is_before(manifest.timestamp)
+    }
 }
 
 impl BackupsArgs {
@@ -88,6 +112,20 @@ impl Backups<'_> {
             )));
         }
         Ok(folders)
+    }
+
+    /// Call it after [`Backups::folders`], so that it has the marks of all listed backups. It excludes none with `--from-cluster`,
+    /// without placement, or without the right to ask placement.
+    pub(super) async fn own_past(&self, context: &Context) -> Result<OwnPast, Failure> {
+        if !self.args.reads_cluster() {
+            return Ok(OwnPast::default());
+        }
+
+        let admin = context.admin()?;
+        let deadline = Some(NODE_DEADLINE);
+        let asked = try_join!(admin.timeline(deadline), Recovery::last(&admin, deadline));
+        let (timeline, recovery) = asked.unwrap_or_default();
+        Ok(OwnPast { timeline, recovery })
     }
 
     /// Fails if a moment may be one of a cluster that the connected one was restored from: it is before the first backup of the

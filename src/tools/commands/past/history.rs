@@ -99,8 +99,12 @@ async fn print_backups(
 ) -> Result<(), Failure> {
     let context = listing.context;
     let folders = backups.folders(context).await?;
+    let own_past = backups.own_past(context).await?;
     let read = async |backup: Result<Backup, ReadError>| {
         let backup = backup?;
+        if own_past.excludes(&backup.manifest) {
+            return Ok(None);
+        }
         let key = stored_key(&listing.key, keyspace, &backup);
         let period = versions::read(&backups.store, &backup, &key, listing.timeline.get()).await?;
         Ok::<_, ReadError>(period.map(|period| (backup, period)))

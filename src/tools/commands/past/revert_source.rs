@@ -112,6 +112,9 @@ impl Comparer<'_> {
         let (key, folders) = (self.selection.only_key()?, backups.folders(self.context).await.ok()?);
         let (backup, version) = versions::find(&backups.store, &folders, key, self.to).await?;
         backups.check(&backup).ok()?;
+        if backups.own_past(self.context).await.ok()?.excludes(&backup.manifest) {
+            return None;
+        }
         self.was_current(&version, backup.manifest.recovery.as_ref()).await.then_some(version)
     }
 
@@ -191,14 +194,30 @@ impl Comparer<'_> {
     pub(super) async fn chain(&self, backups: &Backups<'_>, at: Timestamp) -> Result<Chain, Failure> {
         let keys = WantedKeys::Range(self.selection.stored.clone());
         let wanted = Wanted { cluster: None, name: None, at: Some(at), keys };
-        let (folders, warn) =
-            (backups.folders(self.context).await?, |warning| self.context.environment.notify(warning));
-        let chain = choice::open(&backups.store, &folders, &wanted, &warn).await.map_err(|error| {
-            Failure::from(error)
-                .with_context(format!("search {} for the keys {}", backups.place, self.selection.stored))
-        })?;
-        chain.backups.iter().try_for_each(|backup| backups.check(backup))?;
-        Ok(chain)
+        let mut folders = backups.folders(self.context).await?;
+        let own_past = backups.own_past(self.context).await?;
+        let warn = |warning: String| self.context.environment.notify(warning);
+
+        loop {
+            let chain = choice::open(&backups.store, &folders, &wanted, &warn).await.map_err(|error| {
+                Failure::from(error)
+                    .with_context(format!("search {} for the keys {}", backups.place, self.selection.stored))
+            })?;
+
+            // The other backups of a chain have the past of its last one.
+            let last = chain.last();
+            if !own_past.excludes(&last.manifest) {
+                chain.backups.iter().try_for_each(|backup| backups.check(backup))?;
+                return Ok(chain);
+            }
+
+            warn(format!(
+                "warning: skipped backup {}: it is of a copy of this cluster, or newer than a snapshot that the cluster was put \
+                 back to; to use it, add --from-cluster {}",
+                last.folder.name, last.folder.cluster
+            ));
+            folders.retain(|folder| folder.name != last.folder.name);
+        }
     }
 
     async fn with_chain(&self, backups: &Backups<'_>, chain: &Chain) -> Result<Comparison, Failure> {

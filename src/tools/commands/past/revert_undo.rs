@@ -10,7 +10,6 @@ use futures::{Stream, StreamExt, TryStreamExt, stream};
 use quorate_api::error::Error;
 use quorate_api::wire::request::ReadChanges;
 use quorate_base::types::job::TaggedVersion;
-use quorate_base::types::timeline::Timeline;
 use quorate_base::types::{Key, KeyRange, Timestamp};
 use quorate_client::Admin;
 use quorate_client::snapshot::first_key;
@@ -18,7 +17,6 @@ use quorate_client::snapshot::first_key;
 use crate::backup::catalog::are_separate;
 use crate::backup::chain::{Backup, DataFile};
 use crate::backup::{reader, state};
-use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::common::environment::temporary_directory;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::job::Job;
@@ -121,9 +119,7 @@ impl Tracer<'_> {
 
     async fn with_backups(&self, backups: &Backups<'_>) -> Result<Option<Comparison>, Failure> {
         let Comparer { selection, rules, context, .. } = *self.comparer;
-        // Without placement, or without the right to ask it, the backups are only compared with each other.
-        let timeline = context.admin()?.timeline(Some(NODE_DEADLINE)).await.unwrap_or_default();
-        let series = self.series(backups, timeline.as_ref()).await?;
+        let series = self.series(backups).await?;
         let newest = series.first().map_or(self.job.start, |backup| backup.manifest.timestamp.min(rules.now));
         let since = series.last().and_then(|backup| backup.manifest.changes_since()).unwrap_or(rules.now);
         if since > self.job.start {
@@ -133,11 +129,6 @@ impl Tracer<'_> {
 
         let from = since.max(self.job.earliest());
         let chain = self.comparer.chain(backups, from).await?;
-        let Backup { folder, manifest, .. } = chain.last();
-        if are_separate(timeline.as_ref(), manifest.timeline.as_ref()) {
-            return Err(self.gap(&format!("backup {} is of a copy of this cluster", folder.name)));
-        }
-
         let state =
             stream::iter(selection.parts()).flat_map(|part| state::read(&backups.store, &chain, &part));
         let mut state = Records::of(state.map_ok(|batch| batch.records).err_into::<Failure>());
@@ -168,12 +159,9 @@ impl Tracer<'_> {
     }
 
     /// Incremental backups without a gap between them, from the newest one back to the job or to a gap.
-    async fn series(
-        &self,
-        backups: &Backups<'_>,
-        timeline: Option<&Timeline>,
-    ) -> Result<Vec<Backup>, Failure> {
+    async fn series(&self, backups: &Backups<'_>) -> Result<Vec<Backup>, Failure> {
         let folders = backups.folders(self.comparer.context).await?;
+        let own_past = backups.own_past(self.comparer.context).await?;
         let mut newest_first = reader::backups(&backups.store, folders.iter().rev().collect());
 
         let mut series: Vec<Backup> = Vec::new();
@@ -195,9 +183,10 @@ impl Tracer<'_> {
             let adds_changes = manifest
                 .changes_since()
                 .is_some_and(|own| manifest.has_moment(own) && since.is_none_or(|since| own < since));
-            let timeline = timeline.or(later.and_then(|later| later.timeline.as_ref()));
+            let later_timeline = later.and_then(|later| later.timeline.as_ref());
             let is_of_same_data = manifest.range().covers(&self.comparer.selection.stored)
-                && !are_separate(timeline, manifest.timeline.as_ref())
+                && !own_past.excludes(manifest)
+                && !are_separate(later_timeline, manifest.timeline.as_ref())
                 && later.is_none_or(|later| !later.is_recovered_since(manifest));
             if adds_changes && is_of_same_data {
                 backups.check(&backup)?;
