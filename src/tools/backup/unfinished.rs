@@ -7,6 +7,9 @@
 //! - **A run stores keys only while its record exists, and no record of a rival.** A later run of the same moment removes the record.
 //! - **The record of a rival is removed only if none of its keys exists.**
 //! - **The record of a finished restore names the records that it ends**, so that one write ends a restore.
+//!
+//! A write cannot have a condition on a setting. So a run that is paused after a check can still make the writes that it has
+//! prepared. It reports that at its next check.
 
 use serde::{Deserialize, Serialize};
 

@@ -100,6 +100,26 @@ async fn a_restore_stores_one_moment_whatever_happens_at_any_step() {
 }
 
 #[tokio::test]
+async fn a_paused_restore_reports_the_keys_that_it_stores_after_a_takeover() {
+    let source = Source::new().await;
+    source.add_second_backup();
+    let Source { place, first, second, .. } = &source;
+    tokio::time::pause();
+
+    for step in 0.. {
+        let target = new_target();
+        let words = ["restore", place.path(), "--backup", &second.0];
+        let Some(paused) = Paused::at(step, &target, &words, "").await else { break };
+        run_command(&target, &["restore", place.path(), "--backup", &first.0]).await;
+        let late = paused.resume().await;
+
+        let stored = values(&target);
+        let is_mixed = stored != first.1 && stored != second.1;
+        assert!(!is_mixed || late.err.contains("may have stored keys"), "step {step}: {late:?}");
+    }
+}
+
+#[tokio::test]
 async fn another_moment_needs_an_empty_range() {
     let source = Source::new().await;
     source.add_second_backup();

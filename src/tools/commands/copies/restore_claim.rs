@@ -169,7 +169,13 @@ impl<'a> Claim<'a> {
     /// Fails if this run must change nothing more.
     pub(super) async fn check(&self) -> Result<(), Failure> {
         let began = Instant::now();
-        self.check_among(&unfinished(self.admin, None).await?)?;
+        let present = unfinished(self.admin, None).await?;
+        if self.checked.locked().elapsed() >= RIVAL_WAIT {
+            self.check_among(&present).map_err(with_late_writes)?;
+        } else {
+            self.check_among(&present)?;
+        }
+
         *self.checked.locked() = began;
         Ok(())
     }
@@ -184,6 +190,13 @@ impl<'a> Claim<'a> {
         };
         Err(Failure::error(format!("{reason}, so this one has stopped")).with_kind(OTHER_RESTORE))
     }
+}
+
+/// For a run that has not checked its record for longer than a rival waits.
+fn with_late_writes(failure: Failure) -> Failure {
+    let advice = "it was paused or slow, and may have stored keys since; if the other restore has another moment, delete the keys \
+                  and repeat that one with --again";
+    Failure { message: failure.message.map(|message| format!("{message}; {advice}")), ..failure }
 }
 
 fn would_mix(own: &UnfinishedRestore, rival: &UnfinishedRestore) -> Failure {
