@@ -304,8 +304,16 @@ async fn after_the_loss_of_the_source_the_standby_has_its_state_at_the_printed_t
     let mut second = pair.copy();
     pair.two_more_rounds().await;
 
-    // As if a recovery of the standby had lost the deletion of a key.
+    // As if --source were a copy of the cluster that the standby has followed.
     second.kill().await.unwrap();
+    let progress = pair.progress().await;
+    let source_mark = Some("2:1".parse().unwrap());
+    pair.put_as_run(PROGRESS_KEY, Progress { source_mark, ..progress.clone() }.encode()).await;
+    let (code, error) = try_run(standby, &pair.switch("30s")).await.unwrap_err();
+    assert!(code == 3 && error.contains("--source is a copy"), "{error}");
+    pair.put_as_run(PROGRESS_KEY, progress.encode()).await;
+
+    // As if a recovery of the standby had lost the deletion of a key.
     let own_recovery = Some("earlier".to_owned());
     pair.put_as_run(PROGRESS_KEY, Progress { own_recovery, ..pair.progress().await }.encode()).await;
     pair.put_as_run("returned".into(), "in-a-recovery".into()).await;

@@ -110,6 +110,52 @@ async fn disturb(step: u64, meanwhile: Meanwhile) -> bool {
 }
 
 #[test]
+fn an_interrupted_reopening_can_be_repeated_and_ends_no_later_promotion() {
+    for is_killed in [true, false] {
+        let steps =
+            (0..).take_while(|step| in_virtual_time(*step, disturb_reopening(*step, is_killed))).count();
+        assert!(steps >= 1, "the reopening has changed nothing");
+    }
+}
+
+/// Kills and repeats the command at this step, or only delays it. A switch follows. Returns false if the command has ended before.
+async fn disturb_reopening(step: u64, is_killed: bool) -> bool {
+    let pair = Pair::start(0).await;
+    let after_closure = Arc::new(Gate { steps_left: 1_u64.into(), ..Gate::default() });
+    let interrupted = pair.switch(Arc::clone(&after_closure));
+    after_closure.reached.cancelled().await;
+    interrupted.abort();
+
+    let gate = Arc::new(Gate { steps_left: step.into(), ..Gate::default() });
+    let source = Closer::new(pair.gated(&pair.source, &gate));
+    let mut reopening = tokio::spawn(async move {
+        let closure = source.read().await.unwrap().closure.unwrap();
+        source.open(&closure, ClosureStage::Closed).await.unwrap()
+    });
+    tokio::select! {
+        biased;
+        () = gate.reached.cancelled() => {}
+        _ = &mut reopening => return false,
+    }
+
+    if is_killed {
+        reopening.abort();
+        let before = pair.acknowledged.load(Ordering::SeqCst);
+        pair.reopen(ClosureStage::Closed).await;
+        sleep(REPORTED).await;
+        assert!(pair.acknowledged.load(Ordering::SeqCst) > before, "step {step}: the source stays closed");
+    }
+
+    pair.switch(Gate::open()).await.unwrap().unwrap();
+    gate.resumed.cancel();
+    if let Ok(kept) = reopening.await {
+        assert_eq!(kept.map(|closure| closure.stage), Some(ClosureStage::Promoted), "step {step}");
+    }
+    pair.assert_switched(&format!("step {step}")).await;
+    true
+}
+
+#[test]
 fn two_switches_and_a_reopening_in_drawn_orders_leave_one_cluster_open() {
     for seed in 0..8 {
         in_virtual_time(seed, async {
@@ -205,17 +251,18 @@ impl Pair {
         client(&[NODE], cluster, &self.clock)
     }
 
+    fn gated(&self, cluster: &Cluster, gate: &Arc<Gate>) -> Arc<Sender> {
+        let node = Gated { node: cluster.net.channel(CLIENTS).node(NODE), gate: Arc::clone(gate) };
+        let clock = self.clock.clone();
+        let ids = Arc::new(RequestIds::new(move || clock.wall_ms(), || Randomness.bytes()));
+        let options = sender::Options { deadline: Duration::from_secs(60), ..sender::Options::default() };
+        Arc::new(Sender::new(Arc::new(node), vec![NODE.to_string()], ids, options).unwrap())
+    }
+
     /// Starts a command whose calls pass this gate.
     fn switch(&self, gate: Arc<Gate>) -> JoinHandle<Result<(), SwitchError>> {
-        let gated = |cluster: &Cluster| {
-            let node = Gated { node: cluster.net.channel(CLIENTS).node(NODE), gate: Arc::clone(&gate) };
-            let clock = self.clock.clone();
-            let ids = Arc::new(RequestIds::new(move || clock.wall_ms(), || Randomness.bytes()));
-            let options = sender::Options { deadline: Duration::from_secs(60), ..sender::Options::default() };
-            Arc::new(Sender::new(Arc::new(node), vec![NODE.to_string()], ids, options).unwrap())
-        };
-        let source = Closer::new(gated(&self.source));
-        let mut target = Target::new(gated(&self.standby));
+        let source = Closer::new(self.gated(&self.source, &gate));
+        let mut target = Target::new(self.gated(&self.standby, &gate));
 
         tokio::spawn(async move {
             Switch { source, target: &mut target, standby: STANDBY, patience: PATIENCE }.run().await.map(drop)

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use quorate::client::Kv;
 use quorate::client::kv::{ReadOptions, WriteOptions};
+use quorate::client::{Admin, Kv};
 use quorate::env::clock::Clock;
+use quorate::standby::promote::promote;
 use quorate::standby::run::{Ended, Run};
 use quorate::standby::source::Source;
 use quorate::standby::target::Target;
@@ -89,6 +90,25 @@ fn a_standby_that_is_put_back_to_a_snapshot_copies_the_gap_again() {
         let options = ReadOptions { read: OWN_STATE, deadline: None };
         let copied = Kv::new(client(&NODES, standby, &clock)).get("key".into(), options).await.unwrap();
         assert!(copied.found.is_some());
+    });
+}
+
+#[test]
+fn a_restarted_node_of_a_drill_says_so_without_placement() {
+    simulated(async |standby| {
+        let source = Cluster::started(|_| {}, |_| {});
+        let clock = Clock::virtual_from(EPOCH_MS, 0);
+        sleep(SETTLED).await;
+        after_first_round(&source, standby, &clock).await;
+        promote(&mut Target::new(client(&NODES, standby, &clock)), true).await.unwrap();
+        sleep(SETTLED).await;
+
+        NODES.into_iter().for_each(|node| kill(standby, node));
+        standby.start(NODES[0]);
+        sleep(SETTLED).await;
+
+        let status = Admin::new(client(&NODES[..1], standby, &clock)).status(None).await.unwrap();
+        assert!(status.lineage.is_drill && status.lineage.source.is_none(), "{:?}", status.lineage);
     });
 }
 
