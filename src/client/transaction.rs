@@ -3,7 +3,7 @@
 //! A transaction takes no locks, so a client that disappears blocks no key. [`Kv::transact`] takes these steps:
 //!
 //! 1. It runs the function. Changes stay in the client, and `read_set.rs` records the versions and ranges that were read.
-//! 2. It sends all changes as one write through `kv.rs`, with those versions and ranges as its conditions. Without
+//! 2. It sends all changes as one write through `kv/write.rs`, with those versions and ranges as its conditions. Without
 //!    changes, `checks.rs` asks whether they are unchanged, unless they all came from one consistent snapshot.
 //! 3. If another write has changed one of them, `runs.rs` begins again, after a pause or a wait in one of the `lines.rs`.
 //!    From the third run on, `delay.rs` makes such writes wait.

@@ -11,10 +11,44 @@ use quorate_api::wire::request::{ConsistentSnapshot, KeyRequest, Page, Scan, Sca
 use quorate_base::types::request::KeyValue;
 use quorate_base::types::{Key, KeyRange, Timestamp, Ttl};
 
-use super::{Kv, ReadOptions, ScanOptions};
+use super::{Kv, ReadOptions};
 
 /// The number of keys in a [`KeyPage`] of a scan without a limit.
 const PAGE_KEYS_DEFAULT: u64 = 100;
+
+/// Options of a scan.
+#[derive(Debug, Clone)]
+pub struct ScanOptions {
+    /// The range to read.
+    pub range: KeyRange,
+    /// Most keys to return in total; `None` for all keys of the range.
+    pub limit: Option<u64>,
+    /// Start at the end of the range.
+    pub reverse: bool,
+    /// Return no values.
+    pub keys_only: bool,
+    /// Most keys in one page; at least 1.
+    pub page_keys: u32,
+    /// Most bytes of keys and values in one page.
+    pub page_bytes: u32,
+    /// The consistency, and the time limit for **one** page.
+    pub options: ReadOptions,
+}
+
+impl ScanOptions {
+    /// Reads a whole range forwards, with values.
+    pub fn of(range: KeyRange) -> ScanOptions {
+        ScanOptions {
+            range,
+            limit: None,
+            reverse: false,
+            keys_only: false,
+            page_keys: 1_000,
+            page_bytes: 1024 * 1024,
+            options: ReadOptions::default(),
+        }
+    }
+}
 
 /// One page of a list that a user reads, see [`Kv::page`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
