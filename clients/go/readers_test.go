@@ -83,3 +83,12 @@ func TestOldNodesAreReadAgainAtTheHighestTimestamp(t *testing.T) {
 		equal(t, *sent[scanRequest](s, 3).Freshness.At, 9)
 	})
 }
+
+func TestFailedReadEndsTheDelayOfItsRun(t *testing.T) {
+	answers := slices.Concat(lostRun, lostRun, []any{unchanged, named("permission_denied"), unchanged})
+	scripted(t, answers, func(t *testing.T, db *Client, s *script) {
+		is(t, db.Transact(t.Context(), scanAll), ErrDenied)
+		equal(t, len(s.requests), 9)
+		equal(t, sent[checkRangesRequest](s, 8).EndDelay, sent[checkRangesRequest](s, 6).BeginDelay)
+	})
+}

@@ -84,6 +84,8 @@ func (t *transaction) run(function func(*Tx) error) (runsAgain bool, err error) 
 	}
 	began := time.Now()
 	tx := t.begin()
+	// Also after a failed read or a panic.
+	defer tx.endDelay()
 	returned := tx.call(function)
 	if tx.hasFailedRead || errors.Is(returned, ErrUnknownOutcome) {
 		return false, cmp.Or(returned, tx.err)
