@@ -47,9 +47,14 @@ func (tx *Tx) delayWrites(lost *Tx) {
 		keys = slices.Clone(lost.read.asked)
 	}
 	if tx.delay.keys = keys[:min(len(keys), keysMax)]; len(keys) > 0 {
-		request := &batchGetRequest{Keys: tx.delay.keys, Keyspace: tx.client.keyspace, DelayWrites: true, DelayID: tx.delay.id}
-		read[struct{}](ctx, tx.client, methodBatchGet, request, nil, nil)
+		read[struct{}](ctx, tx.client, methodBatchGet, tx.keyDelayRequest(true), nil, nil)
 	}
+}
+
+// keyDelayRequest begins or ends the delay of keys. The values in its answer are not used, and a linearizable
+// read would take a part of the time that the nodes give the run.
+func (tx *Tx) keyDelayRequest(isOn bool) *batchGetRequest {
+	return &batchGetRequest{Keys: tx.delay.keys, Read: readFollower, Keyspace: tx.client.keyspace, DelayWrites: isOn, DelayID: tx.delay.id}
 }
 
 func (tx *Tx) maybeDelayRanges(ctx context.Context, ranges []keyRange) bool {
@@ -79,7 +84,7 @@ func (tx *Tx) endRangeDelay() {
 func (tx *Tx) endDelay() {
 	tx.endRangeDelay()
 	if len(tx.delay.keys) > 0 {
-		tx.sendEnd(methodBatchGet, &batchGetRequest{Keys: tx.delay.keys, Keyspace: tx.client.keyspace, DelayID: tx.delay.id})
+		tx.sendEnd(methodBatchGet, tx.keyDelayRequest(false))
 		tx.delay.keys = nil
 	}
 }

@@ -193,7 +193,7 @@ func TestThirdRunDelaysWritesAndNeedsNoPermit(t *testing.T) {
 		}), nil)
 		end := sent[batchGetRequest](s, 10)
 		equal(t, end.DelayID != 0 && !end.DelayWrites, true)
-		equal(t, sent[batchGetRequest](s, 6), batchGetRequest{Keys: end.Keys, DelayWrites: true, DelayID: end.DelayID})
+		equal(t, sent[batchGetRequest](s, 6), batchGetRequest{Keys: end.Keys, Read: readFollower, DelayWrites: true, DelayID: end.DelayID})
 		equal(t, end.Keys, []string{"a", "b"})
 		equal(t, sent[batchGetRequest](s, 7).DelayWrites, false)
 	})

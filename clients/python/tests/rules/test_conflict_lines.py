@@ -6,6 +6,7 @@ import quorate
 from quorate._rules.effects import WRITE, Call, Sleep, Wait
 from quorate._rules.sender import Lane
 from quorate._rules.transactions import transact
+from quorate.v1.kv_pb2 import READ_KIND_FOLLOWER
 
 from . import test_transaction_scans as scans
 from .script import Script, condition_failed, done, refusal
@@ -190,6 +191,7 @@ def test_runs_after_the_second_conflict_delay_writes_of_all_keys_that_were_read(
     script.delay_answer = refusal("permission_denied")
     run(script, lambda txn, read: (read(*keys), txn.put("z", "v", None)))
     assert [list(delay.keys) for delay in script.delays] == [keys] * 17
+    assert {delay.read for delay in script.delays} == {READ_KIND_FOLLOWER}
     assert script.ended_delays == [delay.delay_id for delay in script.delays]
 
 

@@ -167,10 +167,14 @@ class Keys:
     def set_delay(self, keys: Iterable[bytes], delay_id: int, *, is_on: bool) -> Steps[None]:
         """Asks the nodes to delay the writes that change these keys without a read, or to end that.
 
-        This is only a hint.
+        This is only a hint. A linearizable read would take a part of the time that the nodes give the run.
         """
         request = kv_pb2.BatchGetRequest(
-            keys=keys, keyspace=self.keyspace, delay_writes=is_on, delay_id=delay_id
+            keys=keys,
+            read=kv_pb2.READ_KIND_FOLLOWER,
+            keyspace=self.keyspace,
+            delay_writes=is_on,
+            delay_id=delay_id,
         )
         with suppress(QuorateError):
             yield from self.sender.read(BATCH_GET, request, self.deadline(), lane=self.lane)
