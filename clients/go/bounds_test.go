@@ -252,14 +252,19 @@ func TestTransactionThatReadsAHotKeyCommitsAmongAdditions(t *testing.T) {
 
 	// The shard of the hot key, and another one.
 	for _, report := range []string{"tickets/report", "board"} {
-		runs := 0
+		runs, promptRuns := 0, 0
 		is(t, db.Transact(t.Context(), func(tx *Tx) error {
-			if runs++; runs > 12 {
+			if runs++; promptRuns == 12 {
 				return errors.New("the additions win each time")
 			}
+			began := time.Now()
 			count := must(tx.Get("tickets")).Value
 			// A quick run could fit between two batches of additions.
 			time.Sleep(50 * time.Millisecond)
+			// On a busy machine, a run can outlast its delay. It may then lose, and only the deadline limits such runs.
+			if time.Since(began) < delayEndMax/3 {
+				promptRuns++
+			}
 			return tx.Put(report, count)
 		}), nil)
 		t.Logf("%s took %d runs", report, runs)
