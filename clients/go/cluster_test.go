@@ -92,7 +92,11 @@ func (c *cluster) stop() {
 
 // run returns the output of a command.
 func (c *cluster) run(words string) string {
-	return output(command(c.dir, program, words+" --timeout 2m --endpoints "+c.addresses[0]))
+	return output(c.command(words))
+}
+
+func (c *cluster) command(words string) *exec.Cmd {
+	return command(c.dir, program, words+" --timeout 2m --endpoints "+c.addresses[0])
 }
 
 func command(dir, program, words string) *exec.Cmd {

@@ -43,6 +43,16 @@ func addInBackground(db *Client, keys []string) (stop func() []int64) {
 	}
 }
 
+// gatherLeaders asks for one leader of all shards. On a busy machine, another voter can win the election.
+func gatherLeaders(t *testing.T, c *cluster, node, flags string) {
+	for _, line := range strings.Split(strings.TrimSpace(c.run("shard list"+flags)), "\n")[1:] {
+		transfer := c.command("shard transfer-leader " + strings.Fields(line)[0] + " --id --to " + node + flags)
+		if printed, err := transfer.CombinedOutput(); err != nil {
+			t.Logf("%v: %s", err, printed)
+		}
+	}
+}
+
 func TestUserWithFewRightsReachesTheLeadersOfAHashKeyspaceAndOutlastsTheirPause(t *testing.T) {
 	const asRoot = " --tls-dir certs/node"
 	dir := t.TempDir()
@@ -54,9 +64,6 @@ func TestUserWithFewRightsReachesTheLeadersOfAHashKeyspaceAndOutlastsTheirPause(
 	token := c.run("user create shop --role shop --token" + asRoot)
 	until(t, "the keyspace is split", func() bool { return strings.Count(c.run("shard list"+asRoot), "\n") > 4 })
 	c.run("placement pause" + asRoot)
-	for _, line := range strings.Split(strings.TrimSpace(c.run("shard list"+asRoot)), "\n")[1:] {
-		c.run("shard transfer-leader " + strings.Fields(line)[0] + " --id --to n2" + asRoot)
-	}
 
 	db := connect(t, Config{Endpoints: c.addresses[:1], TLSDir: filepath.Join(dir, "certs"), Token: token}).Keyspace("carts")
 	var keys []string
@@ -66,6 +73,8 @@ func TestUserWithFewRightsReachesTheLeadersOfAHashKeyspaceAndOutlastsTheirPause(
 	stop := addInBackground(db, keys)
 	defer stop()
 	until(t, "all keys go to their leader", func() bool {
+		// A slow node gives up its leaderships, also while placement is paused.
+		gatherLeaders(t, c, "n2", asRoot)
 		return !slices.ContainsFunc(keys, func(key string) bool { return leaderOf(t, db, key) != c.addresses[1] })
 	})
 
