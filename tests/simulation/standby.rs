@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::TryStreamExt;
+use futures::future::join_all;
 use futures::stream::BoxStream;
 use quorate::client::kv::{ReadOptions, ScanOptions};
 use quorate::client::{Admin, Kv, Sender, Snapshots};
@@ -39,6 +40,8 @@ const RUN_MS_MIN: u64 = 2_000;
 const RUN_MS_MAX: u64 = 10_000;
 /// Pause after an error, and when there is nothing to check.
 const PAUSE: Duration = Duration::from_millis(100);
+/// With little memory for answers, the source needs longer for one comparison than the standby for a round.
+const COMPARISONS_AT_ONCE: usize = 8;
 
 /// A running standby.
 pub struct Standby {
@@ -65,6 +68,26 @@ struct Reported {
     complete: Timestamp,
     has_later: bool,
     keys: BTreeMap<Key, KeyVersion>,
+}
+
+impl Found {
+    /// Takes the results for the first states, up to one that must be repeated. Returns whether there was any.
+    fn take_results(&mut self, results: Vec<Result<Vec<String>>>) -> bool {
+        let waiting = self.states.len();
+        for result in results {
+            match result {
+                Ok(differences) => {
+                    let state = self.states.pop_front().expect("each result has a state");
+                    self.violations.extend(differences);
+                    self.compared = self.compared.max((!state.has_later).then_some(state.read));
+                }
+                // After a jump of a clock, the history is gone.
+                Err(Error::Invalid { .. }) => drop(self.states.pop_front()),
+                Err(_) => break,
+            }
+        }
+        self.states.len() < waiting
+    }
 }
 
 impl Standby {
@@ -210,7 +233,12 @@ impl Observer {
         let half =
             bank::violation(&balances).or_else(|| seats::violation(keys.keys())).filter(|_| !has_later);
         found.violations.extend(half.map(|half| format!("standby at {complete}, read at {at:?}: {half}")));
-        found.states.push_back(Reported { read: Instant::now(), complete, has_later, keys });
+
+        // While the source is silent, each round finds the same state.
+        let is_same = |it: &Reported| it.complete == complete && it.has_later == has_later && it.keys == keys;
+        if !found.states.iter().any(is_same) {
+            found.states.push_back(Reported { read: Instant::now(), complete, has_later, keys });
+        }
         Ok(())
     }
 }
@@ -229,20 +257,10 @@ async fn copied_keys(pages: BoxStream<'static, Result<Page>>) -> Result<BTreeMap
 async fn compare_all(source: Arc<Sender>, found: Arc<Mutex<Found>>) {
     let (kv, admin) = (Kv::new(Arc::clone(&source)), Admin::new(source));
     loop {
-        let Some(state) = lock(&found).states.front().cloned() else {
+        let states: Vec<Reported> = lock(&found).states.iter().take(COMPARISONS_AT_ONCE).cloned().collect();
+        let results = join_all(states.iter().map(|state| differences(&kv, &admin, state))).await;
+        if !lock(&found).take_results(results) {
             sleep(PAUSE).await;
-            continue;
-        };
-        match differences(&kv, &admin, &state).await {
-            Ok(differences) => {
-                let mut found = lock(&found);
-                found.violations.extend(differences);
-                found.compared = found.compared.max((!state.has_later).then_some(state.read));
-                found.states.pop_front();
-            }
-            // After a jump of a clock, the history is gone.
-            Err(Error::Invalid { .. }) => drop(lock(&found).states.pop_front()),
-            Err(_) => sleep(PAUSE).await,
         }
     }
 }
