@@ -121,6 +121,20 @@ async fn a_table_with_a_wrong_row_changes_nothing_but_a_pipe_can_be_continued() 
 }
 
 #[tokio::test]
+async fn a_reload_with_a_block_of_zero_bytes_changes_nothing() {
+    let cluster = catalog();
+    let before = versions(&cluster);
+    for (content, reason) in [
+        (table(10..40).replace("0,10\n21", "\0\0\0\0\0\0\0"), "line 12: the table has a zero byte"),
+        ("{\"sku\":\"1\0\0\",\"price\":10}\n".to_owned(), "control character"),
+    ] {
+        let refused = InputFile::new(&content).import(&cluster, &SYNC).await;
+        assert!(refused.code == 3 && refused.err.contains(reason), "{}", refused.err);
+        assert_eq!(versions(&cluster), before);
+    }
+}
+
+#[tokio::test]
 async fn the_command_that_a_refusal_advises_stores_the_input() {
     for (content, expected) in [
         ("\u{feff}key,value\r\nlamp,\"red, tall\"\r\n", "lamp red, tall"),

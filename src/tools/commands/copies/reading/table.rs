@@ -18,6 +18,8 @@ use crate::commands::copies::reading::window::{ROW_BYTES_MAX, Window};
 const HEAD_BYTES_MAX: usize = 1024 * 1024;
 const UNKNOWN_ESCAPE: &str =
     "a cell has a backslash that begins no escape of `mysql -e` or of the COPY of PostgreSQL";
+const ZERO_BYTE: &str = "the table has a zero byte (NUL), so the file is probably damaged, as after a crash or an \
+     incomplete download; get a new copy; if the data is binary, import it as JSON Lines with key_base64 or value_base64";
 
 /// A row that is not empty.
 pub(super) struct Row {
@@ -53,6 +55,8 @@ impl Table {
 
         let head = window.ahead();
         let line_end = line_end_at(&head[row.end..]);
+        check_no_zero_byte(&head[..row.end], 1, line_end)?;
+
         let line = format.header_line.unwrap_or(1 + count_lines(&head[..row.start], line_end));
         if format.header_line.is_none() && header::has_row_above(head, &row, line_end) {
             let reason = "the line above this header looks like a row; move the header to the top";
@@ -100,6 +104,7 @@ impl Table {
         let mut bytes = 0;
         while let Some(length) = self.read_cells()? {
             let read = &self.reader.get_ref().ahead()[..length];
+            check_no_zero_byte(read, self.line, self.line_end)?;
             let (line, text) = row_in(read, self.line, self.line_end);
             if self.cells.as_slice().trim_ascii().is_empty() {
                 bytes += self.advance(length);
@@ -160,6 +165,8 @@ impl Table {
     /// A row that is too long can be many rows after a quote that is text.
     fn read_long_row(&mut self) -> io::Result<Option<usize>> {
         let (line, text) = row_in(&self.reader.get_ref().ahead()[..ROW_BYTES_MAX], self.line, self.line_end);
+        check_no_zero_byte(text, line, self.line_end)?;
+
         let too_long = format!("the row has more than {} MiB", ROW_BYTES_MAX >> 20);
         if !text.iter().any(is_line_end) {
             return Err(invalid(line, &too_long));
@@ -247,10 +254,20 @@ fn read_header(window: &mut Window, format: &RowFormat) -> io::Result<Candidate>
         match header::find(head, format) {
             Some(row) if is_last || head[row.end..].iter().any(|byte| *byte != b'\r') => return Ok(row),
             None if is_last => {
+                let first_end = head.iter().position(is_line_end).unwrap_or(head.len());
+                check_no_zero_byte(head, 1, line_end_at(&head[first_end..]))?;
                 return Err(io::Error::new(io::ErrorKind::InvalidData, header::not_found(head, format)));
             }
             Some(_) | None => {}
         }
+    }
+}
+
+/// A block of zero bytes replaces whole rows, and can join its neighbors to a valid one. `text` begins in `line`.
+fn check_no_zero_byte(text: &[u8], line: u64, line_end: &str) -> io::Result<()> {
+    match text.iter().position(|byte| *byte == 0) {
+        Some(at) => Err(invalid(line + count_lines(&text[..at], line_end), ZERO_BYTE)),
+        None => Ok(()),
     }
 }
 

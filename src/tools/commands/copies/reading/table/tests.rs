@@ -214,6 +214,9 @@ fn a_wrong_table_is_refused_with_its_line_and_the_cause() {
         (b"sku,name\na,\"Best\" lamp\n", "line 2: a cell begins with a quote, but does not end"),
         (b"sku,name\na,\"cut\noff", "line 2: a cell begins with a quote, but does not end"),
         (b"sku,name\na,M\xfcller\n", "line 2: the text is not UTF-8"),
+        (b"sku,name\na,\"b\nc\0\0\"\n", "line 3: the table has a zero byte"),
+        (b"sku,na\0\0\nb,c\n", "line 1: the table has a zero byte"),
+        (b"Title\r\0\0,c\r", "line 2: the table has a zero byte"),
         (b"sku,,name\na,0,b\n", "line 2: column 2 has text, but no name"),
         (b"1,a\n2,\"b, c\"\nsku,name\n3,d\n", "line 3: the line above this header looks like a row"),
         (b"1,a\nsku,name\n", "line 2: the line above this header looks like a row"),
@@ -238,6 +241,7 @@ fn an_endless_row_is_refused() {
             b'x',
             "line 2: the row has more than 4 MiB, so probably a quote is never closed",
         ),
+        ("sku,name\na,", 0, "line 2: the table has a zero byte"),
         ("", b'x', "none of the first 100 lines is a header"),
     ] {
         let refusal = read(start.as_bytes().chain(io::repeat(byte)), format(None, None)).unwrap_err();
