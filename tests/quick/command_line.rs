@@ -1155,7 +1155,7 @@ async fn shard_split_divides_a_prefix_evenly() {
     }
     let words = ["shard", "split", "--prefix", "user/", "--count", "4"];
     assert_eq!(run_command(&cluster, &words).await.code, 0);
-    assert_eq!(starts(&cluster)[6..], ["user/0500", "user/1000", "user/1500"]);
+    assert_eq!(starts(&cluster)[6..], ["user/05", "user/1", "user/15"]);
 }
 
 #[tokio::test(start_paused = true)]
