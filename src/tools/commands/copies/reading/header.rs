@@ -237,7 +237,17 @@ impl Header {
         if !has_columns(cells, &self.format) {
             let is_other =
                 !is_given && (is_first || cells.len() == 1) && self.has_other_separator(text, cells);
-            return if is_other { Err(self.two_headers(line)) } else { Ok(false) };
+            if is_other {
+                return Err(self.two_headers(line));
+            }
+            if !is_given && self.has_names_as_key(cells) {
+                return Err(format!(
+                    "its key cells repeat the names in line {first}, so it may be a header with other columns; if files \
+                     were joined, import them one at a time; if line {line} is a row, add --header-line {first}",
+                    first = self.line
+                ));
+            }
+            return Ok(false);
         }
 
         let mut names: Vec<_> = cells.iter().map(String::from_utf8_lossy).collect();
@@ -258,6 +268,13 @@ impl Header {
              line {first} is a title, add --header-line {line}",
             first = self.line
         ))
+    }
+
+    /// The header of a joined file can have another name for the column of the value.
+    fn has_names_as_key(&self, cells: &ByteRecord) -> bool {
+        self.key_columns.iter().all(|index| {
+            cells.get(*index).is_some_and(|cell| is_name(&String::from_utf8_lossy(cell), &self.names[*index]))
+        })
     }
 
     fn has_other_separator(&self, text: &[u8], cells: &ByteRecord) -> bool {

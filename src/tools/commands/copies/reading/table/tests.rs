@@ -170,6 +170,16 @@ fn a_second_line_that_can_be_the_header_is_refused_with_both_numbers() {
 }
 
 #[test]
+fn a_joined_header_that_renames_the_value_column_is_refused() {
+    let text = "sku,name\na,b\nsku,title\nc,d\n";
+    let refusal = names(text, None).unwrap_err();
+    assert!(refusal.starts_with("line 3: its key cells repeat the names in line 1"), "{refusal}");
+
+    let given = RowFormat { header_line: Some(1), ..format(Some("name"), None) };
+    assert_eq!(read(text.as_bytes(), given).unwrap(), ["2 p/a b", "3 p/sku title", "4 p/c d"]);
+}
+
+#[test]
 fn the_summary_names_each_guess_and_counts_each_line_without_a_record() {
     let clean = "header in line 1 with 2 columns, 0 lines skipped, 0 cells with several lines";
     for (text, expected) in [
