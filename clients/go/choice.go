@@ -16,8 +16,6 @@ import (
 const (
 	// How long the other endpoints may take after the first answer.
 	pollWait = time.Second
-	// The same if a promoted standby has answered, whose source is often lost. Its own standby may have replaced it.
-	pollWaitAfterPromotion = 250 * time.Millisecond
 	// The same if the cluster is certain, and only the member that the client prefers is missing.
 	pollWaitForPreferred = 500 * time.Millisecond
 )
@@ -67,8 +65,6 @@ func (p poll) patience(required []byte) time.Duration {
 		return pollWaitForPreferred
 	case isCertain:
 		return 0
-	case c.cluster.isPromoted():
-		return pollWaitAfterPromotion
 	default:
 		return pollWait
 	}
@@ -90,14 +86,23 @@ func (p poll) choose(required []byte) choice {
 	best := slices.DeleteFunc(slices.Clone(clusters), func(cluster identity) bool {
 		return cluster.isDrill || slices.ContainsFunc(clusters, cluster.yieldsTo)
 	})
-	slices.SortStableFunc(best, func(a, b identity) int { return cmp.Compare(p.votes(b), p.votes(a)) })
+	weight := func(cluster identity) int {
+		if cluster.isPromoted() {
+			return len(p) + p.votes(cluster)
+		}
+		return p.votes(cluster)
+	}
+	slices.SortStableFunc(best, func(a, b identity) int { return cmp.Compare(weight(b), weight(a)) })
+	rival := slices.IndexFunc(best, func(other identity) bool {
+		return !bytes.Equal(other.id, best[0].id) && !p.beats(best[0], other)
+	})
 
 	switch {
 	case len(best) == 0:
 		return choice{refusal: p.withoutSource(clusters[0],
 			"was promoted in a drill", "to use it, give only its nodes, or set Config.Cluster")}
-	case len(best) > 1 && p.votes(best[0]) == p.votes(best[1]):
-		return choice{refusal: p.tie(best[0], best[1])}
+	case rival >= 0:
+		return choice{refusal: p.tie(best[0], best[rival])}
 	case best[0].isStandby:
 		return choice{choiceProvisional, best[0], p.withoutSource(best[0],
 			"is a standby", "ask for a follower read, or run `quorate standby promote`")}
@@ -157,6 +162,33 @@ func (p poll) clusters() []identity {
 		}
 	}
 	return clusters
+}
+
+// beats decides between unrelated clusters. The former source of a promoted one gets a new id when it starts empty,
+// and may have most endpoints. But a few of the promoted cluster's addresses prove nothing: they may be stale entries
+// of the list.
+func (p poll) beats(cluster, other identity) bool {
+	if cluster.isPromoted() && !other.isPromoted() {
+		return p.votes(cluster) >= p.votes(other) || p.listsMajorityOf(cluster)
+	}
+	return p.votes(cluster) > p.votes(other)
+}
+
+// listsMajorityOf reports whether the endpoints lead to more than half of the members of a cluster.
+func (p poll) listsMajorityOf(cluster identity) bool {
+	listed, addresses := 0, map[string]bool{}
+	for _, r := range p {
+		if p.leadsTo(r, cluster) {
+			listed++
+		}
+		if r.isOf(cluster) {
+			for _, m := range r.status.Members {
+				addresses[m.ClientAddress] = true
+			}
+		}
+	}
+	delete(addresses, "")
+	return listed > len(addresses)/2
 }
 
 // leadsTo reports whether an endpoint has answered for a cluster, or has not answered and is one of its members.

@@ -59,7 +59,7 @@ func (s *choiceCase) describe(address string) (endpoint string, status *statusRe
 
 	endpoint = s.endpoints[must(strconv.Atoi(address))]
 	name := nameOf(endpoint)
-	source := map[string]string{"standby": "source", "promoted": "source", "second": "promoted"}[name]
+	source := map[string]string{"standby": "source", "promoted": "source", "second": "promoted", "foreign": "unlisted"}[name]
 	status = &statusResponse{ClusterID: []byte(name), Ready: true, SourceClusterID: []byte(source)}
 	status.IsStandby, status.IsDrill = name == "standby", name == "drill" || strings.Contains(endpoint, "drilled")
 	if status.IsDrill {
@@ -70,6 +70,9 @@ func (s *choiceCase) describe(address string) (endpoint string, status *statusRe
 		if nameOf(other) == name || name == "source" && nameOf(other) == "stray" {
 			status.Members = append(status.Members, member{ClientAddress: strconv.Itoa(index)})
 		}
+	}
+	if name == "foreign" {
+		status.Members = append(status.Members, member{ClientAddress: "8"}, member{ClientAddress: "9"})
 	}
 	return endpoint, status
 }
@@ -88,6 +91,8 @@ func (s *choiceCase) call(ctx context.Context, address string, m *method, reques
 	case m == methodStatus:
 		if time.Sleep(10 * time.Millisecond); strings.Contains(endpoint, "slow") {
 			time.Sleep(90 * time.Millisecond)
+		} else if strings.Contains(endpoint, "late") {
+			time.Sleep(390 * time.Millisecond)
 		}
 		return [][]byte{encode(status)}, nil
 	case m == methodGet:
@@ -138,6 +143,34 @@ func TestClientThatBeginsAtAStandbyWritesNothingThereAfterADrillAndFindsTheSourc
 		s.set(2, "source")
 		time.Sleep(time.Minute)
 		equal(t, clusterOfRead(), "source")
+	})
+}
+
+func TestRunningClientDoesNotFollowASourceThatStartsEmpty(t *testing.T) {
+	for endpoints, last := range map[string]string{
+		"source, source, source, promoted":             "promoted",
+		"source, source, source, promoted down":        "promoted late",
+		"source down, source down, source down, other": "other late",
+	} {
+		onChoiceCase(t, endpoints, func(t *testing.T, db *Client, s *choiceCase) {
+			must(db.Put(t.Context(), "k", nil))
+			for index, endpoint := range []string{"empty", "empty", "empty", last} {
+				s.set(index, endpoint)
+			}
+			for range 2 {
+				must(db.Put(t.Context(), "k", nil))
+				equal(t, string(db.sender.routes.identity().id), nameOf(last))
+				time.Sleep(time.Minute)
+			}
+		})
+	}
+}
+
+func TestRunningClientWaitsForItsPromotedClusterBesideAnUnrelatedOne(t *testing.T) {
+	onChoiceCase(t, "other, other, other, promoted", func(t *testing.T, db *Client, s *choiceCase) {
+		must(db.Put(t.Context(), "k", nil))
+		s.set(3, "promoted down")
+		is(t, errorOf(db.Put(t.Context(), "k", nil)), ErrUnavailable)
 	})
 }
 

@@ -8,6 +8,7 @@ import (
 	"context"
 	"math"
 	"slices"
+	"time"
 )
 
 // votesNeeded returns how many endpoints must answer for another cluster before it has replaced the own one.
@@ -25,12 +26,18 @@ func votesNeeded(own, other identity, endpoints int, isOwnRequired bool) int {
 		return 1
 	case other.isStandby && !own.isStandby:
 		return math.MaxInt
-	case own.hasSource(other):
-		// The former source may return, and have most of the endpoints.
+	case own.isPromoted():
+		// The former source may return with most of the endpoints, and with a new id if it starts empty.
 		return endpoints
 	default:
 		return majority
 	}
+}
+
+// isVeto reports whether one answer keeps a client out of an unrelated cluster: its own still works, or has a
+// successor. A node that is not ready may be left over from a cluster whose addresses another one has taken.
+func isVeto(own identity, status *statusResponse) bool {
+	return bytes.Equal(status.ClusterID, own.id) && status.Ready || identityOf(status).succeeds(own)
 }
 
 // identity is what a status says about its cluster.
@@ -109,34 +116,49 @@ func (s *sender) maybeFollow(ctx context.Context, address string, cluster []byte
 	}
 
 	needed := votesNeeded(own, identityOf(status), len(s.routes.given), len(s.routes.requiredCluster) > 0)
-	if !s.hasVotes(ctx, address, cluster, needed) {
+	if !s.hasVotes(ctx, address, own, cluster, needed) {
 		return false
 	}
 	s.routes.follow(address, own.id, status)
 	return true
 }
 
-// hasVotes reports whether enough endpoints answer for the cluster that has answered at an address.
-func (s *sender) hasVotes(ctx context.Context, address string, cluster []byte, needed int) bool {
+// hasVotes reports whether enough endpoints answer for the cluster that has answered at an address, and none has a veto.
+func (s *sender) hasVotes(ctx context.Context, address string, own identity, cluster []byte, needed int) bool {
 	others := slices.DeleteFunc(slices.Clone(s.routes.given), func(given string) bool { return given == address })
 	missing := needed - 1
 	if missing == 0 || missing > len(others) {
 		return missing == 0
 	}
 
-	votes := make(chan bool, len(others))
+	answers := make(chan *statusResponse, len(others))
 	for _, other := range others {
 		go func() {
 			status, _ := s.statusIn(ctx, other, nil)
-			votes <- status != nil && bytes.Equal(status.ClusterID, cluster)
+			answers <- status
 		}()
 	}
-	for open := len(others); 0 < missing && missing <= open; open-- {
-		if <-votes {
-			missing--
+
+	vetoesEnd := time.Now().Add(pollWait)
+	var end <-chan time.Time
+	for open := len(others); open > 0 && missing <= open; open-- {
+		select {
+		case status := <-answers:
+			if status != nil && isVeto(own, status) {
+				return false
+			}
+			if status != nil && bytes.Equal(status.ClusterID, cluster) {
+				missing--
+			}
+		case <-end:
+			return true
+		}
+		if missing <= 0 {
+			end = time.After(time.Until(vetoesEnd))
 		}
 	}
-	return missing == 0
+	// The deadline may have cut off a veto.
+	return missing <= 0 && timeLeft(ctx) > 0
 }
 
 // lookForSuccessor asks one endpoint that may belong to a standby. After its promotion, the former source would

@@ -3,6 +3,7 @@
 //! The first answer proves little: it can come from a drill, or from a node that has lost its disk and founded another cluster.
 //! `clients/choices.txt` has the cases, for all libraries.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_api::error::{Error, Result};
@@ -16,9 +17,7 @@ use crate::patience::write_of;
 use crate::succession::KnownCluster;
 
 /// How long the other endpoints may take after the first answer.
-const WAIT: Duration = Duration::from_secs(1);
-/// The same if a promoted standby has answered, whose source is often lost. Its own standby may have replaced it since.
-const WAIT_AFTER_PROMOTION: Duration = Duration::from_millis(250);
+pub(crate) const WAIT: Duration = Duration::from_secs(1);
 /// The same if the cluster is certain, and only the member that the client prefers is missing.
 const WAIT_FOR_PREFERRED: Duration = Duration::from_millis(500);
 
@@ -44,7 +43,7 @@ pub(crate) enum Choice {
     Provisional(KnownCluster),
     /// The cluster at this address had a drill, and its source may be at an endpoint that has not answered.
     OnlyDrill(String),
-    /// No cluster has more answers than all others.
+    /// No cluster beats all others.
     Tie(Error),
     NoStatus,
 }
@@ -97,8 +96,6 @@ impl Poll {
             WAIT_FOR_PREFERRED
         } else if is_certain {
             Duration::ZERO
-        } else if chosen.is_promoted() {
-            WAIT_AFTER_PROMOTION
         } else {
             WAIT
         })
@@ -119,11 +116,14 @@ impl Poll {
 
         let mut candidates = clusters.clone();
         candidates.retain(|it| !it.lineage.is_drill && !clusters.iter().any(|other| outranks(other, it)));
-        candidates.sort_by_key(|cluster| std::cmp::Reverse(self.votes(cluster.id)));
+        candidates.sort_by_key(|cluster| std::cmp::Reverse((cluster.is_promoted(), self.votes(cluster.id))));
+        if let Some((first, others)) = candidates.split_first()
+            && let Some(rival) = others.iter().find(|other| !self.beats(first, other))
+        {
+            return Choice::Tie(two_clusters([first.id, rival.id].map(|id| (self.address_of(id), id))));
+        }
+
         match candidates[..] {
-            [first, second, ..] if self.votes(first.id) == self.votes(second.id) => {
-                Choice::Tie(two_clusters([first.id, second.id].map(|id| (self.address_of(id), id))))
-            }
             [best, ..] if best.lineage.is_standby => Choice::Provisional(best),
             [best, ..] => Choice::Final(best),
             [] => match clusters.first() {
@@ -175,6 +175,29 @@ impl Poll {
             }
         }
         clusters
+    }
+
+    /// Decides between unrelated clusters. The former source of a promoted one gets a new id when it starts empty, and may have
+    /// most endpoints. But a few of the promoted cluster's addresses prove nothing: they may be stale entries of the list.
+    fn beats(&self, cluster: &KnownCluster, other: &KnownCluster) -> bool {
+        if cluster.is_promoted() && !other.is_promoted() {
+            self.votes(cluster.id) >= self.votes(other.id) || self.lists_majority_of(cluster.id)
+        } else {
+            self.votes(cluster.id) > self.votes(other.id)
+        }
+    }
+
+    /// Whether the endpoints lead to more than half of the members of a cluster.
+    fn lists_majority_of(&self, id: ClusterId) -> bool {
+        let mut addresses: BTreeSet<&String> = BTreeSet::new();
+        for (_, reply) in &self.0 {
+            if let Reply::Node { cluster, members, .. } = reply
+                && cluster.id == id
+            {
+                addresses.extend(members.iter().filter(|address| !address.is_empty()));
+            }
+        }
+        self.0.iter().filter(|(address, _)| self.leads_to(address, id)).count() > addresses.len() / 2
     }
 
     /// Whether an endpoint has answered for a cluster, or has not answered and is one of its members.

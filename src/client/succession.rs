@@ -33,6 +33,12 @@ impl KnownCluster {
     }
 }
 
+/// Whether one answer keeps a client out of an unrelated cluster: its own still works, or has a successor. A node that is not
+/// ready may be left over from a cluster whose addresses another one has taken.
+pub(crate) fn is_veto(own: ClusterId, status: &NodeStatus) -> bool {
+    (status.cluster == own && status.ready) || KnownCluster::of(status).succeeds(own)
+}
+
 /// How many endpoints must answer for another cluster before it has replaced the own one. `None`: no number is enough.
 pub(crate) fn votes_needed(
     own: KnownCluster,
@@ -48,11 +54,13 @@ pub(crate) fn votes_needed(
         Some(majority)
     } else if other.lineage.is_drill {
         Some(endpoints)
-    } else if own.lineage.source == Some(other.id) {
-        // A former source may return, and have most of the endpoints.
-        Some(if own.lineage.is_standby { 1 } else { endpoints })
+    } else if own.lineage.is_standby && own.lineage.source == Some(other.id) {
+        Some(1)
     } else if other.lineage.is_standby && !own.lineage.is_standby {
         None
+    } else if own.is_promoted() {
+        // The former source may return with most of the endpoints, and with a new id if it starts empty.
+        Some(endpoints)
     } else {
         Some(majority)
     }

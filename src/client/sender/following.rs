@@ -12,7 +12,8 @@ use quorate_base::types::ClusterId;
 use super::Sender;
 use super::attempt::{AttemptOutcome, AttemptTimes, other_cluster_at};
 use super::retries::Retries;
-use crate::succession::{KnownCluster, votes_needed};
+use crate::choice::WAIT;
+use crate::succession::{KnownCluster, is_veto, votes_needed};
 
 impl Sender {
     /// Makes an attempt in the cluster of the client. If the client follows another one, the attempt is repeated there,
@@ -101,12 +102,16 @@ impl Sender {
         true
     }
 
-    /// Whether enough endpoints answer for the cluster that has answered at `address`.
+    /// Whether enough endpoints answer for the cluster that has answered at `address`, and none has a veto.
     async fn has_votes(&self, address: &str, own: KnownCluster, other: KnownCluster) -> bool {
         let voters = self.with_routes(|routes| routes.endpoints_except(address));
         let Some(needed) = votes_needed(own, other, voters.len() + 1, self.options.cluster.is_some()) else {
             return false;
         };
+
+        if needed == 1 {
+            return true;
+        }
 
         // A call begins only when the answers are polled.
         let mut answers = FuturesUnordered::new();
@@ -114,10 +119,19 @@ impl Sender {
             answers.push(self.status_once(voter));
         }
 
+        let vetoes_end = Instant::now() + WAIT.min(self.options.attempt / 2);
         let mut missing = needed - 1;
-        while (1..=answers.len()).contains(&missing) {
-            if matches!(answers.next().await, Some(Ok(status)) if status.cluster == other.id) {
-                missing -= 1;
+        while missing <= answers.len() {
+            let answer = if missing == 0 {
+                timeout_at(vetoes_end, answers.next()).await.unwrap_or(None)
+            } else {
+                answers.next().await
+            };
+            match answer {
+                Some(Ok(status)) if status.cluster == other.id => missing = missing.saturating_sub(1),
+                Some(Ok(status)) if is_veto(own.id, &status) => return false,
+                Some(Ok(_) | Err(_)) => {}
+                None => break,
             }
         }
         missing == 0

@@ -44,6 +44,7 @@ fn cluster_named(name: &str, endpoints: &[String]) -> Cluster {
     let source = match name {
         "standby" | "promoted" => Some(id_of("source")),
         "second" => Some(id_of("promoted")),
+        "foreign" => Some(id_of("unlisted")),
         _ => None,
     };
     let is_member = |other: &str| other == name || (name, other) == ("source", "stray");
@@ -52,7 +53,10 @@ fn cluster_named(name: &str, endpoints: &[String]) -> Cluster {
     let cluster = Cluster::new();
     cluster.state().cluster = id_of(name);
     cluster.state().lineage = Lineage { is_standby: name == "standby", source, is_drill: name == "drill" };
-    let addresses: Vec<String> = members.map(|index| format!("e{index}")).collect();
+    let mut addresses: Vec<String> = members.map(|index| format!("e{index}")).collect();
+    if name == "foreign" {
+        addresses.extend(["e8", "e9"].map(String::from));
+    }
     // The fake has at least three nodes.
     cluster.state().addresses = addresses.iter().cycle().take(addresses.len().max(3)).cloned().collect();
     cluster
@@ -114,7 +118,12 @@ impl Service for Endpoint {
             }
 
             if matches!(call.request, Request::Admin(AdminRequest::Status(_))) {
-                sleep(Duration::from_millis(if endpoint.contains("slow") { 100 } else { 10 })).await;
+                let delay_ms = match endpoint.split(' ').nth(1) {
+                    Some("slow") => 100,
+                    Some("late") => 400,
+                    _ => 10,
+                };
+                sleep(Duration::from_millis(delay_ms)).await;
             }
             if call.request.write_id().is_some() {
                 site.writes.lock().unwrap().push((name_of(&endpoint).to_owned(), Instant::now()));
@@ -188,6 +197,40 @@ async fn a_running_client_does_not_follow_a_drill_that_has_most_of_its_endpoints
     site.set(2, "source down");
     put(&kv, "b").await.unwrap_err();
     assert!(site.clusters["drill"].state().data.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_running_client_does_not_follow_a_source_that_starts_empty() {
+    for (case, last) in [
+        ("source, source, source, promoted", "promoted"),
+        ("source, source, source, promoted down", "promoted late"),
+        ("source down, source down, source down, other", "other late"),
+    ] {
+        let site = Site::new(case);
+        let kv = site.client();
+        put(&kv, "a").await.unwrap();
+
+        site.clusters["source"].state().cluster = id_of("empty");
+        for (index, endpoint) in ["source", "source", "source", last].into_iter().enumerate() {
+            site.set(index, endpoint);
+        }
+        for key in ["b", "c"] {
+            put(&kv, key).await.unwrap();
+            assert_eq!(kv.cluster().await, Ok(id_of(name_of(last))), "{case}");
+            sleep(Duration::from_secs(60)).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_running_client_waits_for_its_promoted_cluster_beside_an_unrelated_one() {
+    let site = Site::new("other, other, other, promoted");
+    let kv = site.client();
+    put(&kv, "a").await.unwrap();
+
+    site.set(3, "promoted down");
+    put(&kv, "b").await.unwrap_err();
+    assert!(site.clusters["other"].state().data.is_empty());
 }
 
 #[tokio::test(start_paused = true)]

@@ -14,7 +14,7 @@ from quorate.v1.cluster_pb2 import Member, StatusResponse
 from .script import NewClient, done, found, refusal
 
 CASES = re.findall(r"(?m)^(\w.*?) +-> (.*)", (Path(__file__).parents[3] / "choices.txt").read_text())
-SOURCES = {"standby": b"source", "promoted": b"source", "second": b"promoted"}
+SOURCES = {"standby": b"source", "promoted": b"source", "second": b"promoted", "foreign": b"unlisted"}
 
 
 class Site(NewClient):
@@ -32,7 +32,7 @@ class Site(NewClient):
             return super().perform(effect)
         name, *words = self.endpoints[effect.address]
         if effect.method is STATUS:
-            self.time += 0.1 if "slow" in words else 0.01
+            self.time += 0.1 if "slow" in words else 0.4 if "late" in words else 0.01
             return self._status(name, name == "drill" or "drilled" in words)
         if getattr(effect.request, "cluster_id", None) is None:
             return super().perform(effect)
@@ -47,6 +47,7 @@ class Site(NewClient):
 
     def _status(self, name, is_drill):
         members = self._having(name) + (self._having("stray") if name == "source" else "")
+        members += "yz" if name == "foreign" else ""
         return StatusResponse(
             cluster_id=name.encode(),
             ready=True,
@@ -86,6 +87,33 @@ def test_client_that_begins_at_a_standby_writes_nothing_there_after_a_drill_and_
         site.time += 10
         entry = site.run(site.keys.get("k", read_mode(follower=True)))
     assert entry.value == b"source"
+
+
+@pytest.mark.parametrize(
+    ("case", "last"),
+    [
+        ("source, source, source, promoted", ["promoted"]),
+        ("source, source, source, promoted down", ["promoted", "late"]),
+        ("source down, source down, source down, other", ["other", "late"]),
+    ],
+)
+def test_running_client_does_not_follow_a_source_that_starts_empty(case, last):
+    site = Site(case)
+    site.put()
+    site.endpoints, site.down = {"a": ["empty"], "b": ["empty"], "c": ["empty"], "d": last}, ""
+    for _ in range(3):
+        site.put()
+        assert site.served[-1].split()[0] == last[0]
+        site.time += 60
+
+
+def test_running_client_waits_for_its_promoted_cluster_beside_an_unrelated_one():
+    site = Site("other, other, other, promoted")
+    site.put()
+    site.down = "d"
+    with pytest.raises(quorate.QuorateError):
+        site.put()
+    assert len(site.served) == 1
 
 
 def test_running_client_does_not_follow_a_drill_that_has_most_of_its_endpoints():

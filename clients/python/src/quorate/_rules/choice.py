@@ -17,8 +17,6 @@ from quorate.v1.cluster_pb2 import StatusRequest, StatusResponse
 
 # How long the other endpoints may take after the first answer.
 WAIT = 1.0
-# The same if a promoted standby has answered, whose source is often lost. It may have been replaced itself.
-WAIT_AFTER_PROMOTION = 0.25
 # The same if the cluster is certain, and only the member that the client prefers is missing.
 WAIT_FOR_PREFERRED = 0.5
 # The time for an answer doubles after each poll in which all endpoints were silent, at most so often.
@@ -68,7 +66,7 @@ class Poll:
             usable = (address for address in self._endpoints if address not in self.failures)
             preferred = next(address for address in usable if self._leads_to(address, choice.cluster))
             return WAIT_FOR_PREFERRED if preferred in pending else 0
-        return WAIT_AFTER_PROMOTION if choice.cluster.is_promoted else WAIT
+        return WAIT
 
     def choose(self) -> Choice:
         """The choice if no further endpoint answers."""
@@ -80,12 +78,12 @@ class Poll:
             return Choice(Certainty.FINAL, clusters[0])
 
         best = [it for it in clusters if not it.is_drill and not any(_outranks(one, it) for one in clusters)]
-        best.sort(key=lambda cluster: -len(self._answers(cluster)))
+        best.sort(key=lambda cluster: (not cluster.is_promoted, -len(self._answers(cluster))))
         if not best:
             advice = "to use it, give only its nodes, or set `cluster`"
             return Choice(refusal=self._without_source(clusters[0], "was promoted in a drill", advice))
-        if len(best) > 1 and len(self._answers(best[0])) == len(self._answers(best[1])):
-            return Choice(refusal=self._tie(best[0], best[1]))
+        if rivals := [other for other in best[1:] if not self._beats(best[0], other)]:
+            return Choice(refusal=self._tie(best[0], rivals[0]))
         if best[0].is_standby:
             advice = "ask for a follower read, or run `quorate standby promote`"
             refusal = self._without_source(best[0], "is a standby", advice)
@@ -130,12 +128,31 @@ class Poll:
         answered = (address for address in self._endpoints if address in self.statuses)
         return [address for address in answered if self.statuses[address].cluster_id == cluster.id]
 
+    def _beats(self, cluster: Identity, other: Identity) -> bool:
+        """Decides between unrelated clusters.
+
+        The former source of a promoted one gets a new id when it starts empty, and may have most endpoints.
+        But a few of the promoted cluster's addresses prove nothing: they may be stale entries of the list.
+        """
+        lead = len(self._answers(cluster)) - len(self._answers(other))
+        if cluster.is_promoted and not other.is_promoted:
+            return lead >= 0 or self._lists_majority_of(cluster)
+        return lead > 0
+
+    def _lists_majority_of(self, cluster: Identity) -> bool:
+        """Whether the endpoints lead to more than half of the members of a cluster."""
+        listed = sum(self._leads_to(address, cluster) for address in self._endpoints)
+        return listed > len(self._members(cluster)) // 2
+
+    def _members(self, cluster: Identity) -> set[str]:
+        members = (member for each in self._answers(cluster) for member in self.statuses[each].members)
+        return {member.client_address for member in members if member.client_address}
+
     def _leads_to(self, address: str, cluster: Identity) -> bool:
         """Whether an endpoint has answered for a cluster, or has not answered and is one of its members."""
         if address in self.statuses:
             return self.statuses[address].cluster_id == cluster.id
-        members = (member for each in self._answers(cluster) for member in self.statuses[each].members)
-        return any(member.client_address == address for member in members)
+        return address in self._members(cluster)
 
     def _tie(self, one: Identity, other: Identity) -> Failure:
         message = (

@@ -10,9 +10,10 @@ from contextlib import suppress
 from typing import TypeVar
 
 from quorate._rules import failures
+from quorate._rules.choice import WAIT
 from quorate._rules.effects import STATUS, Call, Environment, Job, Join, Start, Steps
 from quorate._rules.failures import Failure
-from quorate._rules.retries import ATTEMPT_FIRST
+from quorate._rules.retries import ATTEMPT_FIRST, has_timed_out
 from quorate._rules.routes import Identity, Routes
 from quorate.v1.cluster_pb2 import StatusRequest, StatusResponse
 
@@ -29,10 +30,20 @@ def votes_needed(own: Identity, other: Identity, endpoints: int, is_own_required
         return majority
     if other.is_drill:
         return endpoints
-    if own.source == other.id:
-        # A former source may return, and have most of the endpoints.
-        return 1 if own.is_standby else endpoints
-    return math.inf if other.is_standby and not own.is_standby else majority
+    if own.is_standby and own.source == other.id:
+        return 1
+    if other.is_standby and not own.is_standby:
+        return math.inf
+    # The former source may return with most of the endpoints, and with a new id if it starts empty.
+    return endpoints if own.is_promoted else majority
+
+
+def is_veto(own: Identity, status: StatusResponse) -> bool:
+    """Whether one answer keeps a client out of an unrelated cluster: its own still works, or has a successor.
+
+    A node that is not ready may be left over from a cluster whose addresses another one has taken.
+    """
+    return (status.cluster_id == own.id and status.ready) or Identity.of(status).succeeds(own)
 
 
 class Follower:
@@ -91,7 +102,7 @@ class Follower:
 
         needed = votes_needed(own, Identity.of(status), len(routes.given), bool(routes.required_cluster))
         others = [given for given in routes.given if given != address]
-        if not (yield from self._has_votes(others, cluster, needed - 1, deadline)):
+        if needed > 1 and not (yield from self._has_votes(others, own, cluster, needed - 1, deadline)):
             return False
         routes.follow(address, own.id, status, self._now())
         return True
@@ -107,22 +118,32 @@ class Follower:
             self._routes.follow(address, own.id, status, self._now())
 
     def _has_votes(
-        self, addresses: list[str], cluster: bytes, missing: float, deadline: float
+        self, addresses: list[str], own: Identity, cluster: bytes, missing: float, deadline: float
     ) -> Steps[bool]:
+        """Whether enough further endpoints answer for a cluster, and none has a veto."""
+        began = self._now()
         jobs: list[Job] = []
         try:
             # The process can start no thread while it exits.
             with suppress(RuntimeError):
-                for address in addresses if 0 < missing <= len(addresses) else []:
+                for address in addresses if missing <= len(addresses) else []:
                     job = yield Start(self._status(address, deadline))
                     jobs.append(job)
 
-            while 0 < missing <= len(jobs) and self._now() < deadline:
-                for job in (yield Join(list(jobs), deadline - self._now())):
+            end = deadline
+            while jobs and missing <= len(jobs) and self._now() < end:
+                for job in (yield Join(list(jobs), end - self._now())):
                     jobs.remove(job)
-                    status = job.result()
-                    missing -= not isinstance(status, Failure) and status.cluster_id == cluster
-            return missing <= 0
+                    if isinstance(status := job.result(), Failure):
+                        continue
+                    if is_veto(own, status):
+                        return False
+                    missing -= status.cluster_id == cluster
+                if missing <= 0:
+                    end = min(deadline, began + WAIT)
+
+            # The deadline may have cut off a veto.
+            return missing <= 0 and not has_timed_out(self._now() - began, deadline - began)
         finally:
             for job in jobs:
                 job.cancel()
