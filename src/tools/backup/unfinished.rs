@@ -42,6 +42,9 @@ pub struct UnfinishedRestore {
     pub backup: Option<String>,
     /// The options that have chosen the state, if they can choose another one later.
     pub options: Option<String>,
+    /// The options that say what is stored, and where, as words of a shell. Each follows a space.
+    #[serde(default)]
+    pub scope: String,
     /// The keys, as the target has them.
     pub keys: Vec<KeyRange>,
 }
@@ -51,6 +54,15 @@ impl UnfinishedRestore {
     pub fn all(settings: &[Setting]) -> Vec<UnfinishedRestore> {
         let ended = FinishedRestore::ended_runs(settings);
         stored(settings).filter(|restore| !ended.contains(&restore.id)).collect()
+    }
+
+    /// The options of `quorate restore` that finish it. The location and its key file are not recorded.
+    pub fn finishing_options(&self) -> String {
+        let moment = match &self.backup {
+            Some(name) => format!("--backup {name}"),
+            None => format!("--to {}", self.state.at.0),
+        };
+        format!("--from-cluster {} {moment}{}", self.state.source, self.scope)
     }
 
     /// Whether the two would mix their states.

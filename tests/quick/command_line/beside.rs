@@ -129,7 +129,8 @@ async fn a_repetition_continues_an_interrupted_copy_of_the_same_moment() {
     let (newer, _) = place.create(&cluster, WITH_KEY).await;
     // Neither another moment nor another keyspace can continue it.
     let other_moment = [&more[..], &["--backup", &newer]].concat();
-    assert!(place.refused_by(&cluster, &other_moment, 3).await.contains("would mix"));
+    let refusal = place.refused_by(&cluster, &other_moment, 3).await;
+    assert!(refusal.contains("would mix") && refusal.contains(" --keyspace users --as old"), "{refusal}");
     place.refused_by(&cluster, &["--keyspace", "orders", "--as", "old", "--key-file", "KEYS"], 3).await;
 
     assert_eq!(place.run(&cluster, &[&["restore", "PLACE"][..], &more].concat()).await.code, 0);

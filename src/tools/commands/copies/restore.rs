@@ -228,6 +228,7 @@ impl<'a> Restore<'a> {
             state: RestoredState { source: manifest.cluster.clone(), at: self.chain.at, copy_of },
             backup: (self.chain.at == manifest.timestamp).then(|| folder.name.clone()),
             options: args.moving_options(),
+            scope: args.scope(),
             keys,
         }
     }

@@ -4,7 +4,7 @@ use clap::Args;
 use serde_json::json;
 
 use quorate_base::types::KeyRange;
-use quorate_base::types::command::shell_word;
+use quorate_base::types::command::{command_with, shell_word};
 use quorate_base::types::keyspace::{Definition, Keyspace, KeyspaceName};
 
 use crate::backup::chain::Chain;
@@ -141,6 +141,28 @@ impl RestoreArgs {
         let keys =
             [self.prefix.as_deref(), keyspace.map(KeyspaceName::as_str), new_name.map(KeyspaceName::as_str)];
         Some(json!([self.backup.moving_moment()?, keys]).to_string())
+    }
+
+    /// The options that a command must repeat to finish this restore, besides those that choose the backup.
+    pub(super) fn scope(&self) -> String {
+        let switches = [
+            (self.without_etcd, " --without-etcd"),
+            (self.users, " --users"),
+            (self.accept_open, " --accept-open"),
+            (self.again, " --again"),
+            (self.keep_expired, " --keep-expired"),
+            (self.ignore_locks, " --ignore-locks"),
+            (self.accept_incomplete, " --accept-incomplete"),
+        ];
+        let switches: String =
+            switches.into_iter().filter(|(is_set, _)| *is_set).map(|(_, word)| word).collect();
+
+        let mut flags: Vec<(&str, String)> = Vec::new();
+        flags.extend(self.prefix.clone().map(|prefix| ("prefix", prefix)));
+        flags.extend(self.keyspace.as_ref().map(|name| ("keyspace", name.to_string())));
+        flags.extend(self.new_name.as_ref().map(|name| ("as", name.to_string())));
+        flags.extend(self.without_keyspace.iter().map(|name| ("without-keyspace", name.to_string())));
+        command_with(&switches, &flags)
     }
 
     /// The command that restores a keyspace of the same moment under another name.

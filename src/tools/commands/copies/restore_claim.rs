@@ -19,7 +19,6 @@ use crate::backup::unfinished::UnfinishedRestore;
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
-use crate::commands::common::text;
 use crate::commands::copies::restore_args::RestoreArgs;
 
 /// The kind of a failure whose cause is another run.
@@ -200,18 +199,13 @@ fn with_late_writes(failure: Failure) -> Failure {
 }
 
 fn would_mix(own: &UnfinishedRestore, rival: &UnfinishedRestore) -> Failure {
-    let moment = match &rival.backup {
-        Some(name) => format!("--backup {name}"),
-        None => format!("--to {}", text::timestamp(rival.state.at)),
-    };
-    let keyspace = rival.state.copy_of.as_ref().map(|name| format!(" --keyspace {name}")).unwrap_or_default();
     let refusal = format!(
         "a restore of these keys as of {} is unfinished, and this one would mix them with those as of {}; nothing was changed\n\
-         to finish that restore, use --from-cluster {}{keyspace} {moment}\n\
+         to finish that restore, use {}\n\
          for another moment, first delete its keys or start a new cluster; to keep the keys that exist, add --accept-mixed",
         time_of(rival.state.at),
         time_of(own.state.at),
-        rival.state.source,
+        rival.finishing_options(),
     );
     Failure::bad_input(refusal).with_kind(OTHER_RESTORE)
 }
