@@ -19,6 +19,7 @@ mod positions;
 mod repeated_restores;
 mod revert;
 mod scheduled;
+mod second_standby;
 mod tables;
 mod txn;
 mod typed;

@@ -12,10 +12,12 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio::try_join;
 
 use quorate_api::error::{Error, Result};
-use quorate_api::standby_record::Progress;
+use quorate_api::standby_record::{Closure, ClosureStage, Progress};
 use quorate_base::env::clock::Clock;
 use quorate_base::types::keyspace::Definition;
+use quorate_base::types::recovery::RECOVERY_SETTING;
 use quorate_base::types::request::KeyVersion;
+use quorate_base::types::standby::CLOSURE_SETTING;
 use quorate_base::types::timeline::Timeline;
 use quorate_base::types::{ClusterId, Key, KeyRange, Timestamp};
 use quorate_client::kv::ScanOptions;
@@ -53,6 +55,8 @@ pub enum Ended {
     SourceRecovered,
     /// The source was put back to a snapshot, or is a copy of the cluster that the standby has followed.
     OtherTimeline,
+    /// The source is closed, and another standby has taken over its clients.
+    OtherStandbyPromoted,
 }
 
 /// A process that copies.
@@ -74,8 +78,10 @@ struct Standby {
     keyspaces: Vec<Definition>,
     /// When the mark of the standby is checked next.
     mark_due: Instant,
-    /// Set when a round has found that the source may lack writes that the standby has.
-    source_loss: Option<Ended>,
+    /// Set when a round has found that the source must not be followed any more.
+    ended: Option<Ended>,
+    /// The id of the standby, see [`Run::end_after_other_promotion`].
+    cluster: Option<ClusterId>,
 }
 
 /// Tells the ages of the versions that a round reads.
@@ -110,8 +116,13 @@ impl Run {
                 None => first_progress(&target, cluster).await?,
             };
             if target.claim(&stored, Progress { is_detailed: true, ..progress }).await? {
-                let standby =
-                    Standby { target, keyspaces: Vec::new(), mark_due: Instant::now(), source_loss: None };
+                let standby = Standby {
+                    target,
+                    keyspaces: Vec::new(),
+                    mark_due: Instant::now(),
+                    ended: None,
+                    cluster: None,
+                };
                 return Ok(Run {
                     source,
                     standby,
@@ -122,6 +133,11 @@ impl Run {
                 });
             }
         }
+    }
+
+    /// Lets the run end when the source has recorded the promotion of another standby. `own` is the id of this one.
+    pub fn end_after_other_promotion(&mut self, own: ClusterId) {
+        self.standby.cluster = Some(own);
     }
 
     /// Follows the source although it has lost writes. All keys are copied again, since any can have an older version now.
@@ -150,8 +166,8 @@ impl Run {
             return Ok(Some(ended));
         }
         if let Err(error) = self.round().await {
-            if self.standby.source_loss.is_some() {
-                return Ok(self.standby.source_loss);
+            if self.standby.ended.is_some() {
+                return Ok(self.standby.ended);
             }
             // A promotion and another run make the next write fail.
             let stored = self.standby.target.stored().await.ok();
@@ -319,9 +335,13 @@ impl Standby {
     /// Called between reading changes and storing them.
     async fn prepare(&mut self, source: &Source) -> Result<()> {
         // Asked after the keys were read: a hash keyspace cannot be created when its keys exist.
-        let (keyspaces, recovery, timeline) =
-            try_join!(source.keyspaces(), source.recovery(), source.mark_timeline())?;
-        self.check_source(recovery.as_deref(), timeline.as_ref())?;
+        let (keyspaces, settings, timeline) =
+            try_join!(source.keyspaces(), source.settings(), source.mark_timeline())?;
+        self.check_source(settings.get(RECOVERY_SETTING).map(String::as_str), timeline.as_ref())?;
+        if let Some(stored) = settings.get(CLOSURE_SETTING) {
+            self.check_closure(&Closure::decode(stored)?)?;
+        }
+
         if let Some(timeline) = timeline {
             // The progress is saved before the changes are stored.
             self.target.progress.source_mark = Some(timeline.last_mark());
@@ -333,6 +353,17 @@ impl Standby {
         Ok(())
     }
 
+    /// A closed source still answers rounds, so the standby would look current without the writes of the promoted cluster.
+    fn check_closure(&mut self, closure: &Closure) -> Result<()> {
+        let is_of_other = self.cluster.is_some_and(|own| closure.standby != own.to_string());
+        if !is_of_other || closure.stage == ClosureStage::Closed {
+            return Ok(());
+        }
+
+        self.ended = Some(Ended::OtherStandbyPromoted);
+        Err(Error::unavailable("the source", "it is closed, and another standby was promoted"))
+    }
+
     /// The source records a recovery before a recovered shard answers. So changes that were read before this check are older.
     fn check_source(&mut self, recovery: Option<&str>, timeline: Option<&Timeline>) -> Result<()> {
         let Some(loss) = source_loss(&self.target.progress, recovery, timeline) else {
@@ -340,7 +371,7 @@ impl Standby {
         };
         // A first copy begins again.
         if self.target.progress.complete != Timestamp::ZERO {
-            self.source_loss = Some(loss);
+            self.ended = Some(loss);
         }
         Err(Error::unavailable("the source", "it was recovered, or put back to a snapshot"))
     }

@@ -3,7 +3,7 @@
 //! The pages that are on their way share one link. If they do not arrive in time, the next round requests fewer at once and
 //! waits longer for each.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::{Semaphore, mpsc};
 
 use quorate_api::error::{Error, Result};
-use quorate_api::wire::request::{OverviewQuery, ReadChanges};
+use quorate_api::wire::request::ReadChanges;
 use quorate_base::types::access::AccessTable;
 use quorate_base::types::keyspace::Definition;
 use quorate_base::types::recovery::RECOVERY_SETTING;
@@ -24,6 +24,7 @@ use quorate_client::snapshot::Survey;
 use quorate_client::{Admin, Kv, Sender, Snapshots};
 
 use crate::backup::hold::Hold;
+use crate::standby::target;
 
 /// Shards that are read at the same time. Each takes some round trips to another region.
 const SHARDS_AT_ONCE: usize = 64;
@@ -106,8 +107,11 @@ impl Source {
 
     /// The time of the last recovery after the loss of a majority, if there was one.
     pub async fn recovery(&self) -> Result<Option<String>> {
-        let settings = self.admin.overview(OverviewQuery::default(), None).await?.settings;
-        Ok(settings.into_iter().find(|setting| setting.name == RECOVERY_SETTING).map(|setting| setting.value))
+        Ok(self.settings().await?.remove(RECOVERY_SETTING))
+    }
+
+    pub(super) async fn settings(&self) -> Result<BTreeMap<String, String>> {
+        target::settings(&self.admin, None).await
     }
 
     pub async fn timeline(&self) -> Result<Option<Timeline>> {

@@ -44,7 +44,7 @@ async fn a_restore_writes_neighboring_keys_concurrently_despite_overload() {
     assert!(restored.state().busiest >= 8);
 }
 
-fn sender_of(cluster: &Cluster) -> Arc<Sender> {
+pub(super) fn sender_of(cluster: &Cluster) -> Arc<Sender> {
     let (endpoints, options) = (vec!["n1:7400".to_owned()], sender::Options::default());
     Arc::new(Sender::new(Arc::new(cluster.clone()), endpoints, Arc::new(ids()), options).unwrap())
 }

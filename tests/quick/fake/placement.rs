@@ -27,8 +27,8 @@ pub(crate) struct Placement {
     pub(crate) duties: BTreeMap<u64, Duty>,
     pub(crate) rules: Vec<Rule>,
     pub(crate) settings: BTreeMap<String, String>,
-    /// The settings that record finished restores, and the source of a standby.
-    internal_settings: BTreeMap<String, String>,
+    /// The settings that record restores, the source of a standby, and a closure.
+    pub(crate) internal_settings: BTreeMap<String, String>,
     paused: bool,
     /// Operators, with the change that each makes.
     orders: Vec<(OperatorOverview, Work)>,

@@ -114,6 +114,7 @@ async fn copy(
 
     context.environment.notify(format!("copying cluster {} into cluster {standby}", source.1));
     let mut run = Run::start(source, target).await?;
+    run.end_after_other_promotion(standby);
     if args.accept_recovery {
         run.accept_recovery().await?;
     }
@@ -153,6 +154,13 @@ async fn repeat_rounds(mut run: Run, args: &RunArgs, context: &Context) -> Resul
             Ok(Some(Ended::OtherTimeline)) => {
                 let cause = "was put back to a snapshot or is a copy of the original";
                 return Err(lost_writes(cause, run.progress()));
+            }
+            Ok(Some(Ended::OtherStandbyPromoted)) => {
+                return Err(Failure::error(
+                    "the source is closed, and another standby was promoted; this standby does not get the writes of that cluster, \
+                     so the copying has stopped; create a new standby of the promoted cluster, or repeat the command if the \
+                     source is opened again",
+                ));
             }
             Err(error @ (Error::PermissionDenied { .. } | Error::WrongCluster { .. })) => {
                 return Err(Failure::from(error).of_several_requests());
