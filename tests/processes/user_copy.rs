@@ -170,10 +170,9 @@ async fn a_planned_promotion_takes_the_last_change_of_users_along_and_ends_them_
     let in_source = "--endpoints eu1:7400 --tls-dir certs/n1 --timeout 3s";
     site.run(&format!("quorate user delete reader {in_source}")).await;
     let source = "--source eu1:7400 --source-tls-dir certs/n1";
-    site.run(&format!(
-        "quorate standby promote --planned --close-source {source} --wait 30s --tls-dir us/n1"
-    ))
-    .await;
+    let promote =
+        format!("quorate standby promote --planned --close-source {source} --wait 30s --tls-dir us/n1");
+    site.expect(&promote, 0, "users are copied up to the closure").await;
 
     site.expect("quorate user list --tls-dir us/n1 | grep '^reader'", 1, "").await;
     site.expect(&format!("quorate user delete shop {in_source}"), 2, "it is closed").await;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
+use quorate_api::error::Error;
 use quorate_api::standby_record::ClosureStage;
 use quorate_base::types::ClusterId;
 
@@ -110,7 +111,14 @@ pub(super) async fn promote(
     object["caught_up"] = ended.has_caught_up.into();
     object["source_closed"] = args.close_source.into();
     object["users_compared"] = standby_users::compared_at(&ended.users).into();
-    let users = if was_promoted { String::new() } else { standby_users::remark(&ended.users, context) };
+    let users = if was_promoted {
+        String::new()
+    } else if args.close_source && standby_users::compared_at(&ended.users).is_some() {
+        // The record is from before the switch, which has waited for the last change of users.
+        "; users are copied up to the closure".to_owned()
+    } else {
+        standby_users::remark(&ended.users, context)
+    };
     context.print_result(object, &format!("promoted: {}; {loss}{users}", complete(&progress)))
 }
 
@@ -198,7 +206,7 @@ pub(super) async fn reopen(args: &ReopenArgs, context: &Context) -> Result<(), F
     let cluster = context.admin()?.status(None).await?.cluster;
     let source = Closer::new(context.sender_of(cluster, context.endpoints())?);
 
-    let Some(closure) = source.read().await?.closure else {
+    let Some(closure) = source.read().await.map_err(with_level_of_reopening)?.closure else {
         let line = format!("cluster {cluster} is not closed; nothing was changed");
         return context.print_result(json!({ "opened": false }), &line);
     };
@@ -211,4 +219,28 @@ pub(super) async fn reopen(args: &ReopenArgs, context: &Context) -> Result<(), F
         )));
     }
     context.print_result(json!({ "opened": true }), &format!("cluster {cluster} is open again"))
+}
+
+/// A node names the level for reading the closure, which is not enough to remove it.
+fn with_level_of_reopening(error: Error) -> Error {
+    match error {
+        Error::PermissionDenied { user, reason } => {
+            Error::PermissionDenied { user, reason: reason.replace("level view", "level operate") }
+        }
+        error => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refused_reopening_names_the_level_of_the_whole_command() {
+        let denied = |level: &str| Error::PermissionDenied {
+            user: "app".to_owned(),
+            reason: format!("it needs a role with the level {level}"),
+        };
+        assert_eq!(with_level_of_reopening(denied("view")), denied("operate"));
+    }
 }
