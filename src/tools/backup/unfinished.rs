@@ -113,7 +113,8 @@ impl UnfinishedRestore {
         Arrangement::SetSetting { name: self.name(), value: None }
     }
 
-    fn name(&self) -> String {
+    /// The name of its setting.
+    pub fn name(&self) -> String {
         format!("{RESTORE_SETTING_PREFIX}{NAME_PREFIX}{}", self.id)
     }
 }

@@ -146,3 +146,20 @@ async fn another_moment_needs_an_empty_range() {
     assert_eq!(place.run(&target, &["restore", "PLACE", "--accept-mixed"]).await.code, 0);
     assert_eq!(values(&target).len(), second.1.len());
 }
+
+#[tokio::test]
+async fn a_backup_during_a_restore_is_incomplete_and_does_not_hinder_its_repetition() {
+    let source = Source::new().await;
+    let Source { place, first, .. } = &source;
+    let target = new_target();
+    target.state().puts_left = Some(2);
+    assert_eq!(place.run(&target, &["restore", "PLACE"]).await.code, 3);
+    target.state().puts_left = None;
+
+    let created = place.run(&target, &["backup", "create", "PLACE"]).await;
+    assert_eq!(created.code, 6, "{}", created.err);
+
+    let repeated = place.run(&target, &["restore", "PLACE"]).await;
+    assert_eq!(repeated.code, 0, "{}", repeated.err);
+    assert_eq!(values(&target), first.1);
+}

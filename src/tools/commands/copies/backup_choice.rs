@@ -164,6 +164,11 @@ impl BackupArgs {
         }
     }
 
+    /// The moment of `--to`.
+    pub(super) fn moment(&self) -> Option<Timestamp> {
+        self.to.map(|to| to.at)
+    }
+
     /// The same options for the state of an earlier restore.
     pub(super) fn fixed_to(&self, earlier: &UnfinishedRestore) -> BackupArgs {
         let at = earlier.state.at;

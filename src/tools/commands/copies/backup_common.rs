@@ -22,6 +22,9 @@ use crate::commands::common::failure::Failure;
 use crate::commands::common::progress::Progress;
 use crate::commands::copies::backup_keys;
 
+/// The kind of failure if the options fit more than one backup.
+pub(super) const SEVERAL_BACKUPS: &str = "SEVERAL_BACKUPS";
+
 const TICK_INTERVAL: Duration = Duration::from_secs(5);
 /// Each check uses a core, and has up to 16 MiB of files in memory.
 const CHECKS_AT_ONCE_MAX: usize = 6;
@@ -50,7 +53,7 @@ impl From<ReadError> for Failure {
     fn from(error: ReadError) -> Failure {
         match error {
             ReadError::NotFound(reason) => Failure::not_found(reason),
-            ReadError::Ambiguous(reason) => Failure::bad_input(reason).with_kind("SEVERAL_BACKUPS"),
+            ReadError::Ambiguous(reason) => Failure::bad_input(reason).with_kind(SEVERAL_BACKUPS),
             ReadError::Damaged { .. } | ReadError::Unreadable { .. } | ReadError::Misplaced { .. } => {
                 Failure::error(error.to_string())
             }

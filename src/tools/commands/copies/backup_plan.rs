@@ -20,6 +20,7 @@ use crate::backup::manifest::Outside;
 use crate::backup::reader::ReadError;
 use crate::backup::recovery::Recovery;
 use crate::backup::store::Store;
+use crate::backup::unfinished::UnfinishedRestore;
 use crate::backup::{catalog, continuation, definitions, running};
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
@@ -71,7 +72,8 @@ pub(super) struct Plan {
     pub(super) defined: Option<Defined>,
     /// The backup that it continues; `None` for a full copy.
     pub(super) previous: Option<Backup>,
-    /// The problem of a standby that is far behind or has only a part of a round, or of a source that it has replaced.
+    /// The problem of a standby that is far behind or has only a part of a round, of a source that it has replaced, or of an
+    /// unfinished restore.
     pub(super) mixed: Option<Outside>,
 }
 
@@ -82,6 +84,8 @@ pub(super) struct Defined {
     pub(super) calls: Vec<String>,
     /// Bytes of keys and values in the shards of the range.
     pub(super) bytes: u64,
+    /// The part of the range that unfinished restores cover.
+    restoring: Option<KeyRange>,
 }
 
 impl Plan {
@@ -117,6 +121,7 @@ pub(super) async fn plan(
         Ok((recovery, timeline)) => (Some(recovery), timeline, definitions_of(&node.admin, &range).await),
         Err(error) => (None, None, Err(error)),
     };
+    let mixed = mixed.or_else(|| unfinished_restore(defined.as_ref().ok()?, survey.at));
     if order.must_be_complete {
         check_complete(&survey, mixed.as_ref(), defined.as_ref().err())?;
     }
@@ -250,12 +255,25 @@ async fn replaced_source(survey: &Survey, node: &Node, range: &KeyRange) -> Opti
     Some(Outside { start, end, to: survey.at, reason, may_miss_writes: true })
 }
 
+/// The problem of keys that a restore has stored only in part.
+fn unfinished_restore(defined: &Defined, at: Timestamp) -> Option<Outside> {
+    let KeyRange { start, end } = defined.restoring.clone()?;
+    let reason = "a restore is unfinished, so keys can be missing; see `quorate doctor`".to_owned();
+    Some(Outside { start, end, to: at, reason, may_miss_writes: false })
+}
+
 async fn definitions_of(admin: &Admin, range: &KeyRange) -> quorate_api::error::Result<Defined> {
     let keyspaces = admin.keyspaces(None).await?;
     let overview = admin.overview(OverviewQuery { shards: true }, None).await?;
     let shards = overview.shards.iter().filter(|shard| shard.shard.range.overlaps(range));
     let bytes = shards.filter_map(|shard| Some(shard.report.as_ref()?.size.bytes)).sum();
-    Ok(Defined { calls: definitions::encode(keyspaces.clone(), overview), keyspaces, bytes })
+
+    // A copy beside its original must not hold up the backups of a cluster that is in use.
+    let restores = UnfinishedRestore::all(&overview.settings).into_iter();
+    let parts = restores.filter(|restore| restore.state.copy_of.is_none()).flat_map(|restore| restore.keys);
+    let parts = parts.map(|part| part.intersect(range)).filter(|part| !part.is_empty());
+    let restoring = parts.reduce(|all, part| all.hull(&part));
+    Ok(Defined { calls: definitions::encode(keyspaces.clone(), overview), keyspaces, bytes, restoring })
 }
 
 pub(super) fn would_be_incomplete(reason: impl ToString) -> Failure {

@@ -19,6 +19,7 @@ use crate::backup::unfinished::UnfinishedRestore;
 use crate::commands::admin::cluster::NODE_DEADLINE;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
+use crate::commands::copies::backup_common::SEVERAL_BACKUPS;
 use crate::commands::copies::restore_args::RestoreArgs;
 
 /// The kind of a failure whose cause is another run.
@@ -31,8 +32,9 @@ const RIVAL_WAIT: Duration = Duration::from_secs(3);
 /// Opens the backups at the moment that the options name, or at the one that they have named in an interrupted run.
 pub(super) async fn open(args: &RestoreArgs, context: &Context) -> Result<(Store, Chain), Failure> {
     let opened = args.backup.open(&args.place, args.wanted_keys(), context).await;
-    // A time ago can be after the newest backup by now.
-    let is_useless = opened.is_err() && !args.backup.is_relative();
+    // By now, a time ago can be after the newest backup, and the place can have backups of the target too.
+    let is_useless =
+        opened.as_ref().is_err_and(|failure| failure.kind != SEVERAL_BACKUPS) && !args.backup.is_relative();
     if is_useless || args.only_users || args.accept_mixed || is_injected("restore-chooses-again") {
         return opened;
     }
@@ -56,12 +58,18 @@ async fn interrupted_run(
     chosen: Option<&Chain>,
     context: &Context,
 ) -> Option<UnfinishedRestore> {
-    let options = args.moving_options()?;
+    let options = args.moving_options();
+    if options.is_none() && chosen.is_some() {
+        return None;
+    }
+
     let deadline = context.global.timeout.unwrap_or(NODE_DEADLINE);
     let all = unfinished(&context.admin().ok()?, Some(deadline)).await.ok()?;
     let earlier = all.into_iter().find(|earlier| {
         let is_of_source = chosen.is_none_or(|chain| chain.last().manifest.cluster == earlier.state.source);
-        is_of_source && earlier.options.as_ref() == Some(&options)
+        let is_repeated = options.is_some()
+            || (args.backup.moment() == Some(earlier.state.at) && args.scope() == earlier.scope);
+        is_of_source && earlier.options == options && is_repeated
     })?;
 
     // Without keys to keep, the newest backup is the better one.

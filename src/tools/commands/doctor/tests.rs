@@ -9,13 +9,16 @@ use quorate_base::types::inspection::{
     DiskParts, Inspection, MemoryBudget, SampledKey, SlowedCaller, WrittenShards,
 };
 use quorate_base::types::node::{Duty, Member};
-use quorate_base::types::overview::{Explained, Finding, NodeOverview, ShardOverview, SplitObstacle};
+use quorate_base::types::overview::{
+    Explained, Finding, NodeOverview, Setting, ShardOverview, SplitObstacle,
+};
 use quorate_base::types::report::{Load, NodeReport, ShardReport};
 use quorate_base::types::rule::Rule;
 use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor, Size};
-use quorate_base::types::{ClusterId, GroupId, Incarnation, KeyRange, NodeId, ReplicaId, ShardId};
+use quorate_base::types::{ClusterId, GroupId, Incarnation, KeyRange, NodeId, ReplicaId, ShardId, Timestamp};
 use quorate_client::admin::ClusterStatus;
 
+use crate::backup::unfinished::{RestoredState, UnfinishedRestore};
 use crate::commands::admin::busiest::tests::sample;
 use crate::commands::admin::cluster::groups::view_groups;
 use crate::commands::doctor::observations::{Link, Observations, Placement, Round};
@@ -402,6 +405,23 @@ an export or a standby holds the history of the last 30 minutes.
    Overwritten and deleted values are kept for 10 minutes. Write fewer bytes, or enlarge the disk.
 ";
     assert_eq!(found, expected);
+}
+
+#[test]
+fn an_unfinished_restore_is_named_with_the_options_that_finish_it() {
+    let restore = UnfinishedRestore {
+        id: "1".to_owned(),
+        state: RestoredState { source: "c1".to_owned(), at: Timestamp::ZERO, copy_of: None },
+        backup: Some("b1".to_owned()),
+        options: None,
+        scope: " --prefix a".to_owned(),
+        keys: vec![KeyRange::of_prefix(b"a")],
+    };
+    let setting =
+        Setting { name: restore.name(), value: serde_json::to_string(&restore).unwrap(), is_set: true };
+
+    let found = output(|round, _| round.placed().overview.settings.push(setting.clone()));
+    assert!(found.contains("`quorate restore PLACE --from-cluster c1 --backup b1 --prefix a`"), "{found}");
 }
 
 #[test]

@@ -9,6 +9,7 @@ use quorate_base::types::password::LONG_CHARS_MIN;
 use quorate_base::types::{NodeId, engine_advice};
 use quorate_client::snapshot_time::{common_timestamp, is_ahead};
 
+use crate::backup::unfinished::UnfinishedRestore;
 use crate::commands::admin::cluster::groups::named;
 use crate::commands::common::text;
 use crate::commands::doctor::finding::{Finding, Kind, bytes, rough};
@@ -43,7 +44,9 @@ pub(super) fn findings(seen: &Observations) -> Vec<Finding> {
         large_sled(seen),
         shards(seen),
     ];
-    of_nodes.chain(of_cluster).flatten().collect()
+    let restores =
+        seen.placement().map(|it| UnfinishedRestore::all(&it.overview.settings)).unwrap_or_default();
+    of_nodes.chain(of_cluster).flatten().chain(restores.iter().map(unfinished_restore)).collect()
 }
 
 fn wrong_clock(seen: &Observations, node: NodeId) -> Option<Finding> {
@@ -197,6 +200,20 @@ fn standby(seen: &Observations) -> Option<Finding> {
         evidence: "A promotion would lose the writes of that time.".to_owned(),
         next_step: "Check that `quorate standby run` runs, and read its log.".to_owned(),
     })
+}
+
+fn unfinished_restore(restore: &UnfinishedRestore) -> Finding {
+    Finding {
+        kind: Kind::UnfinishedRestore,
+        nodes: Vec::new(),
+        summary: format!("A restore as of {} is unfinished.", restore.state.at.date()),
+        evidence: "It still runs or was interrupted, so keys can be missing.".to_owned(),
+        next_step: format!(
+            "Unless it runs, repeat its command, or run `quorate restore PLACE {}`. To give it up, run `quorate placement reset {}`.",
+            restore.finishing_options(),
+            restore.name()
+        ),
+    }
 }
 
 fn backup(seen: &Observations) -> Option<Finding> {
