@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use quorate_api::error::{Advice, Error};
 use quorate_api::wire::request::OverviewQuery;
-use quorate_base::types::key::{Anchor, KEY_BYTES_MAX};
+use quorate_base::types::key::{Anchor, KEY_BYTES_MAX, merged};
 use quorate_base::types::log::RaftRole;
 use quorate_base::types::report::ShardReport;
 use quorate_base::types::shard::ShardDescriptor;
@@ -39,6 +39,8 @@ const LAG_HIDDEN_MAX: u64 = 100;
 const PARTS_MAX: u64 = 10_000;
 /// Number of bytes after the prefix that vary between the split keys of even parts.
 const EVEN_BYTES: usize = 2;
+/// How long a list waits for the right half of a split, whose replicas start after the split is answered.
+const GAP_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Attempts for one split while the cluster changes shards.
 const SPLIT_ATTEMPTS_MAX: u32 = 5;
 /// Pause between two attempts.
@@ -148,14 +150,27 @@ async fn reports(
     ))
 }
 
+/// Asks again while the shards have a gap that no silent node explains.
+async fn ask_for_all_shards(context: &Context) -> Result<ClusterStatus, Failure> {
+    let admin = context.admin()?;
+    let until = Instant::now() + GAP_WAIT_MAX.min(context.timeout());
+    loop {
+        let cluster = ask_nodes(&admin, context).await?;
+        let ranges = merged(cluster.shards().into_iter().map(|view| view.shard.range));
+        if ranges == [KeyRange::ALL] || !cluster.silent.is_empty() || Instant::now() >= until {
+            return Ok(cluster);
+        }
+        tokio::time::sleep(SPLIT_RETRY_PAUSE).await;
+    }
+}
+
 async fn list(args: ListArgs, context: &Context) -> Result<(), Failure> {
     let prefix = match &args.prefix {
         Some(prefix) => args.encoding.decode("--prefix", prefix)?,
         None => Bytes::new(),
     };
     let wanted = KeyRange::of_prefix(&prefix);
-    let admin = context.admin()?;
-    let cluster = ask_nodes(&admin, context).await?;
+    let cluster = ask_for_all_shards(context).await?;
 
     let mut shards = cluster.shards();
     shards.retain(|view| view.shard.range.overlaps(&wanted));
