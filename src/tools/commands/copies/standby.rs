@@ -152,7 +152,8 @@ async fn repeat_rounds(mut run: Run, args: &RunArgs, context: &Context) -> Resul
                 return Err(lost_writes("was recovered after the loss of a majority", run.progress()));
             }
             Ok(Some(Ended::OtherTimeline)) => {
-                let cause = "was put back to a snapshot or is a copy of the original";
+                // A recovery can lose marks before it is recorded.
+                let cause = "was recovered, was put back to a snapshot, or is a copy of the original";
                 return Err(lost_writes(cause, run.progress()));
             }
             Ok(Some(Ended::OtherStandbyPromoted)) => {
