@@ -118,6 +118,8 @@ pub struct NodeView {
     pub round_trip: Duration,
     /// Time since it was last among the [`slow_nodes`]; `None` when that has not been observed.
     pub slow_ago: Option<Duration>,
+    /// Whether it has recently not taken a leadership for balance. Only the node may know that it is unfit.
+    pub has_refused_leader: bool,
     /// The time that its clock shows, in milliseconds since a moment that is the same for all nodes of the
     /// view; `None` when it has not reported a time.
     pub clock_ms: Option<i64>,

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use quorate_base::injected::is_injected;
 use quorate_base::types::node::{Duty, Role};
+use quorate_base::types::operator::{Action, Goal};
 use quorate_base::types::policy::Policy;
 use quorate_base::types::read_replicas::ReadReplicas;
 use quorate_base::types::report::{NodeReport, Report, ShardReport, Work};
@@ -218,6 +219,14 @@ impl ObservedState {
             });
             let history = self.shards.entry(shard.id).or_default();
             history.record_target(pending, now);
+
+            if let Some((operator, _)) = operator
+                && let (Goal::EvenLoad, Action::Transfer { to, .. }) = (operator.goal, &operator.action)
+                && history.rejections.get(to) == Some(&now)
+                && let Some(target) = self.nodes.get_mut(to)
+            {
+                target.refused_leader = Some(now);
+            }
         }
     }
 
@@ -245,6 +254,7 @@ impl ObservedState {
             };
             let ago = |at: Duration| now.saturating_sub(at);
             node.slow_ago = history.slow.map(ago);
+            node.has_refused_leader = history.refused_leader.is_some_and(|at| ago(at) < policy.slow_recovery);
             let wrong = history.wrong_clock;
             let wrong = wrong.filter(|(at, _)| ago(*at) < policy.slow_recovery);
             node.clock_ahead_ms = wrong.map(|(_, ahead_ms)| ahead_ms);
@@ -331,6 +341,7 @@ impl ObservedState {
             sync: report.map_or(Duration::ZERO, |report| report.sync),
             round_trip: report.map_or(Duration::ZERO, |report| report.round_trip),
             slow_ago: None,
+            has_refused_leader: false,
             clock_ms: history.and_then(NodeHistory::clock_ms),
             clock_ahead_ms: None,
             processor_percent: report.and_then(|report| report.processor_percent),

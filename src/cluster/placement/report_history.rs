@@ -43,6 +43,8 @@ pub(super) struct NodeHistory {
     pub(super) busy_since: Option<Duration>,
     /// When it was last slow.
     pub(super) slow: Option<Duration>,
+    /// When it has last not taken a leadership for balance.
+    pub(super) refused_leader: Option<Duration>,
     /// The differences between its clock and the local one in its latest reports.
     clocks_ms: VecDeque<i64>,
     /// When its clock was last wrong, and by how much it was ahead.

@@ -338,7 +338,10 @@ fn for_each_move<'a>(
     match kind {
         Movable::Leadership | Movable::IdleLeadership => {
             for voter in shard.voters() {
-                if voter.id != leading.id && can_lead(draft, shard, voter) {
+                // A transfer counts as done while it runs, so each one that fails would move other leaders back and forth.
+                let has_refused =
+                    draft.view.nodes.get(&voter.node).is_some_and(|node| node.has_refused_leader);
+                if voter.id != leading.id && !has_refused && can_lead(draft, shard, voter) {
                     visit(evaluate_transfer(draft, kind, margin, shard, leading, voter));
                 }
             }
