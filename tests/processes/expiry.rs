@@ -95,8 +95,10 @@ async fn exports_and_backups_keep_the_time_to_live() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_revives_no_session_and_outlasts_the_locks_of_the_lost_cluster() {
-    let (lost, directory) = (Rig::start_nodes(1, &[]).await, tempfile::tempdir().unwrap());
-    let (nodes, place) = (&lost.endpoints(), directory.path().display());
+    let lost = Rig::start_nodes(1, &[]).await;
+    let nodes = &lost.endpoints();
+    let directory = tempfile::tempdir().unwrap();
+    let place = directory.path().display();
     run(nodes, "put long 1 --ttl 1h").await;
     run(nodes, "put short 1 --ttl 6s").await;
     run(nodes, &format!("backup create {place}")).await;
@@ -117,8 +119,10 @@ async fn a_restore_revives_no_session_and_outlasts_the_locks_of_the_lost_cluster
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_announces_its_wait_for_locks_and_refuses_a_wrong_clock() {
-    let (lost, directory) = (Rig::start_nodes(1, &[]).await, tempfile::tempdir().unwrap());
-    let (nodes, place) = (&lost.endpoints(), directory.path().display());
+    let lost = Rig::start_nodes(1, &[]).await;
+    let nodes = &lost.endpoints();
+    let directory = tempfile::tempdir().unwrap();
+    let place = directory.path().display();
     run(nodes, "put cache 1 --ttl 10m").await;
     run(nodes, "put short 1 --ttl 2s").await;
     run(nodes, &format!("backup create {place}")).await;
@@ -139,8 +143,10 @@ async fn a_restore_announces_its_wait_for_locks_and_refuses_a_wrong_clock() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_and_a_restore_keep_the_end_and_the_whole_time_of_a_key() {
-    let (rig, directory) = (Rig::start_nodes(1, &[]).await, tempfile::tempdir().unwrap());
-    let (nodes, place) = (&rig.endpoints(), directory.path().display());
+    let rig = Rig::start_nodes(1, &[]).await;
+    let nodes = &rig.endpoints();
+    let directory = tempfile::tempdir().unwrap();
+    let place = directory.path().display();
     let now_s = Clock::system().wall_ms() / 1_000;
     let line =
         |key, end_s| format!(r#"{{"key":"{key}","ttl_end_unix_s":{end_s},"ttl_s":7200,"value":"1"}}"#) + "\n";
