@@ -1,13 +1,22 @@
 //! Tags, by which an undo finds the versions that one job has made. Pure.
 //!
 //! A *job* is a command with many writes, such as an import. All its request ids end with the same 48 bits, and each stored
-//! version has its request id. The ids of other writes have random bits there.
+//! version has its request id. The ids of other writes have random bits there, except for a mark in those of expiries.
 
 use serde::{Deserialize, Serialize};
 
 use crate::types::RequestId;
 use crate::types::read::ChangesPage;
 use crate::types::request::KeyVersion;
+
+/// The last bytes in the id of an expiry. A longer mark would leave too few random bits to tell concurrent ones apart.
+const EXPIRY_MARK: &[u8; 4] = b"\xe7ttl";
+
+/// The id of a write with which a leader deletes keys whose time to live is over.
+pub fn expiry_request_id(wall_ms: u64, mut random: [u8; 10]) -> RequestId {
+    *random.last_chunk_mut().expect("the mark is shorter") = *EXPIRY_MARK;
+    RequestId::new(wall_ms, random)
+}
 
 /// The end of a request id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +48,13 @@ pub struct TaggedVersion {
     pub version: KeyVersion,
     /// `None` if its source does not say it.
     pub tag: Option<JobTag>,
+}
+
+impl TaggedVersion {
+    /// Whether this is the deletion that has ended a time to live. Those by a node of 0.11.0 look like those of a client.
+    pub fn is_expiry(&self) -> bool {
+        self.version.value.is_none() && self.tag.is_some_and(|tag| tag.0.ends_with(EXPIRY_MARK))
+    }
 }
 
 impl From<KeyVersion> for TaggedVersion {

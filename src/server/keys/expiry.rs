@@ -20,8 +20,9 @@ use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::{TaskResult, offload, spawn};
 use quorate_base::injected::is_injected;
 use quorate_base::telemetry::metrics;
+use quorate_base::types::job::expiry_request_id;
 use quorate_base::types::request::{KeyCondition, Mutation, Write, WriteAnswer, WriteKind};
-use quorate_base::types::{Key, KeyRange, ReplicaId, RequestId, Timestamp};
+use quorate_base::types::{Key, KeyRange, ReplicaId, Timestamp};
 use quorate_cluster::node::replicas::replica::Replica;
 use quorate_cluster::node::replicas::writes::Turn;
 use quorate_storage::shard::Row;
@@ -356,7 +357,7 @@ async fn delete(host: &Host, replica: &Replica, keys: &[DueKey]) -> Result<Write
         keys.iter().cloned().map(|(key, version)| KeyCondition::Version { key, version }).collect();
     let operations = keys.iter().map(|(key, _)| Mutation::Delete { key: key.clone() }).collect();
     let now = replica.answered(Timestamp::ZERO).timestamp;
-    let id = RequestId::new(now.wall_ms().saturating_sub(1), Randomness.bytes());
+    let id = expiry_request_id(now.wall_ms().saturating_sub(1), Randomness.bytes());
     let write = Write { id, kind: WriteKind::Keys { conditions, operations } };
 
     host.check_space(replica, &write)?;

@@ -139,12 +139,6 @@ pub(super) fn is_preserved(first: &Option<KeyVersion>, second: &Option<KeyVersio
     lasts_as_long && first.value == second.value
 }
 
-/// Whether `next` is the deletion that has ended the time to live of `stored`.
-pub(super) fn is_expiry(stored: &KeyVersion, next: &KeyVersion) -> bool {
-    next.value.is_none()
-        && end_ms(stored).is_some_and(|end_ms| next.version.wall_ms() + SAME_END_MS >= end_ms)
-}
-
 fn end_ms(stored: &KeyVersion) -> Option<u64> {
     stored.ttl.map(|ttl| stored.version.wall_ms() + ttl.lifetime().as_millis() as u64)
 }
