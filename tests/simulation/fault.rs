@@ -257,7 +257,8 @@ impl Plan {
         let pause = self.faults.iter().find(|fault| matches!(fault.what, What::PauseAll { .. }));
         let last_ms = pause.or(self.faults.last()).map_or(0, |fault| fault.at_ms);
         let by_ms = randomness.below(2 * CLOCK_ERROR_MS_MAX + 1) as i64 - CLOCK_ERROR_MS_MAX as i64;
-        let (node, for_ms) = (1 + randomness.below(self.nodes), 500 + randomness.below(3_000));
+        let node = 1 + randomness.below(self.nodes);
+        let for_ms = 500 + randomness.below(3_000);
         self.faults.push(Fault {
             at_ms: randomness.below(last_ms + 1),
             what: What::ClockJump { node, by_ms, for_ms },

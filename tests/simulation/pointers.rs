@@ -50,7 +50,9 @@ struct Seen {
 impl Pointers {
     pub fn start(target: &Target) -> Pointers {
         let client = |number: usize| Kv::new(copies::sender(target, number % target.addresses.len()));
-        let (first, second, reader) = (client(0), client(1), client(2));
+        let first = client(0);
+        let second = client(1);
+        let reader = client(2);
         let violations = Arc::<Mutex<Vec<String>>>::default();
 
         let mut clients = JoinSet::new();

@@ -140,7 +140,8 @@ mod tests {
 
     #[test]
     fn a_dropped_mark_is_neither_continued_nor_contradicted() {
-        let (early, late) = (marked_by(0..3), marked_by(0..200));
+        let early = marked_by(0..3);
+        let late = marked_by(0..200);
         assert_eq!(late.0.len(), SPANS_MAX);
         assert!(!late.continues(&early) && !late.contradicts(&early));
         assert!(late.continues(&marked_by(0..150)));

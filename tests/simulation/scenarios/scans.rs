@@ -67,7 +67,9 @@ fn a_page_never_shows_a_write_without_an_earlier_one_in_a_shard_that_is_ahead() 
     simulated(async |cluster| {
         let clock = three_shards(cluster).await;
         let new_client = || Kv::new(client(&NODES, cluster, &clock));
-        let (data, pointer, reader) = (new_client(), new_client(), new_client());
+        let data = new_client();
+        let pointer = new_client();
+        let reader = new_client();
         move_ahead(cluster, &data, "a").await;
 
         let mut writers = JoinSet::new();
@@ -85,7 +87,8 @@ fn a_page_never_shows_a_write_without_an_earlier_one_in_a_shard_that_is_ahead() 
         for round in 0..30 {
             let kv = if round % 3 == 0 { &reader } else { &slow_reader };
             let page = only_page(kv, ScanOptions { reverse: round % 2 == 0, ..all() }).await;
-            let (data, pointer) = (number(&page, "a"), number(&page, "z"));
+            let data = number(&page, "a");
+            let pointer = number(&page, "z");
             assert!((0..=1).contains(&(data - pointer)), "a page shows {data} and {pointer} together");
         }
         assert!(writers.try_join_next().is_none(), "the writer has failed");

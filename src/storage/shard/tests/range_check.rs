@@ -7,7 +7,8 @@ use super::*;
 #[test]
 fn a_key_that_was_added_and_deleted_again_is_a_change() {
     let engine = memory();
-    let (mut machine, mut leader) = (seeded(engine.clone()), Leader::new());
+    let mut machine = seeded(engine.clone());
+    let mut leader = Leader::new();
     let listing = machine.reader();
     let mut apply = |pause_ms, operation| {
         leader.wall_ms += pause_ms;

@@ -20,7 +20,8 @@ impl PlacementClient {
         }
 
         timeline.mark(*process.get_or_insert_with(|| Randomness.number()));
-        let (name, value) = (TIMELINE_SETTING.to_owned(), Some(timeline.to_string()));
+        let name = TIMELINE_SETTING.to_owned();
+        let value = Some(timeline.to_string());
         self.propose_in(term, PlacementCommand::SetSetting { name, value }).await?;
         Ok(timeline)
     }
