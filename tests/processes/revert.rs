@@ -191,6 +191,23 @@ impl Halfway {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_undo_brings_back_a_value_whose_replacement_has_expired() {
+    let rig = start(1).await;
+    let node = &rig.endpoints();
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("keys.jsonl");
+    std::fs::write(&file, r#"{"key":"k","value":"new","ttl_s":2}"#).unwrap();
+    run(node, "put k old").await;
+
+    let imported = json(node, &format!("import {}", file.display())).await;
+    support::until("the key has expired", async || run(node, "scan").await.is_empty()).await;
+
+    let (_, job) = imported["undo"].as_str().unwrap().split_once("--undo ").unwrap();
+    run(node, &format!("revert --all --yes --undo {job}")).await;
+    assert_eq!(run(node, "get k").await, "old");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_import_that_gets_sigterm_prints_its_undo() {
     let rig = start(1).await;
     let node = &rig.endpoints();
