@@ -7467,6 +7467,19 @@ pub struct NodeUsage {
     /// For the shards of the report. Empty for nodes up to 0.9.0.
     #[prost(message, repeated, tag = "9")]
     pub requests: ::prost::alloc::vec::Vec<RequestSample>,
+    /// For the shards of the report that have any: the keys with a time to live. Empty for nodes up to 0.11.0.
+    #[prost(message, repeated, tag = "10")]
+    pub expiring_keys: ::prost::alloc::vec::Vec<CountedKeys>,
+}
+/// The number of some keys of a shard.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CountedKeys {
+    /// The shard id.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// The number of these keys.
+    #[prost(uint64, tag = "2")]
+    pub keys: u64,
 }
 /// Randomly selected reads and writes that the leader of a shard has accepted in the last seconds.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -117,6 +117,9 @@ pub struct Usage {
     pub broken_links: u32,
     /// For the shards of the report that have any: the bytes of replaced and deleted versions, which a copy includes.
     pub old_version_bytes: BTreeMap<ShardId, u64>,
+    /// For the shards of the report that have any: the keys with a time to live. A key that was deleted early can count until
+    /// its time is over. A new leader leaves a shard out until it has read these keys. Nodes up to 0.11.0 send none.
+    pub expiring_keys: BTreeMap<ShardId, u64>,
     /// For the shards of the report. The sample of a shard with low load is empty. Nodes up to 0.9.0 send none.
     pub requests: BTreeMap<ShardId, RequestSample>,
 }

@@ -23,7 +23,7 @@ use quorate_base::telemetry::metrics;
 use quorate_base::types::job::expiry_request_id;
 use quorate_base::types::request::{KeyCondition, Mutation, Write, WriteAnswer, WriteKind};
 use quorate_base::types::{Key, KeyRange, ReplicaId, Timestamp};
-use quorate_cluster::node::replicas::replica::Replica;
+use quorate_cluster::node::replicas::replica::{ExpiringKeys, Replica};
 use quorate_cluster::node::replicas::writes::Turn;
 use quorate_storage::shard::Row;
 use quorate_storage::shard::ages::{Look, NodeAges, Service};
@@ -185,11 +185,13 @@ impl ShardCount {
         }
         versions.into_iter().for_each(|(version, age)| self.expiries.begin(version, age));
 
-        let range = self.replica.reader().descriptor().range;
-        if range != self.range || range != searched {
-            self.expiries.keep_only(&range);
-            self.range = range;
+        let shard = self.replica.reader().descriptor();
+        if shard.range != self.range || shard.range != searched {
+            self.expiries.keep_only(&shard.range);
+            self.range = shard.range;
         }
+        self.replica
+            .set_expiring_keys(ExpiringKeys { bounds: shard.epoch.bounds, keys: self.expiries.key_count() });
 
         let is_stuck = self.replica.stuck_keys();
         self.replica.set_expiry_late(self.expiries.overdue(|key| !is_stuck(key)) > LATE_FROM);
@@ -225,6 +227,7 @@ impl ShardCount {
 impl Drop for ShardCount {
     fn drop(&mut self) {
         self.replica.set_expiry_late(false);
+        self.replica.set_expiring_keys(ExpiringKeys::default());
     }
 }
 

@@ -68,6 +68,11 @@ impl Expiries {
         self.keys.is_empty()
     }
 
+    /// The number of keys that are waiting for their ends.
+    pub fn key_count(&self) -> u64 {
+        self.keys.len() as u64
+    }
+
     /// Counts time that has passed since the last call.
     pub fn advance(&mut self, passed: Duration) {
         self.counted += passed;

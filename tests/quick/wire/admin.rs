@@ -95,6 +95,7 @@ pub fn report() -> Report {
             )]
             .into(),
             old_version_bytes: [(ShardId(7), 9)].into(),
+            expiring_keys: [(ShardId(7), 10)].into(),
             processors: Some(ProcessorUse {
                 allowed_millicores: 3,
                 available_millicores: 2,

@@ -27,6 +27,7 @@ mod restored_disks;
 mod rush;
 mod scans;
 mod silent_nodes;
+mod sizes;
 mod slow_readers;
 mod steps;
 mod switch;

@@ -188,9 +188,12 @@ fn encode_node_usage(usage: Usage) -> v1::NodeUsage {
     });
     let old_versions =
         usage.old_version_bytes.into_iter().map(|(shard, bytes)| v1::CountedBytes { shard: shard.0, bytes });
+    let expiring_keys =
+        usage.expiring_keys.into_iter().map(|(shard, keys)| v1::CountedKeys { shard: shard.0, keys });
     v1::NodeUsage {
         broken_links: usage.broken_links,
         old_version_bytes: old_versions.collect(),
+        expiring_keys: expiring_keys.collect(),
         requests: usage.requests.into_iter().map(encode_requests).collect(),
         spare_disk_bytes: usage.disk.spare_bytes,
         needs_disk_relief: usage.disk.needs_relief,
@@ -224,6 +227,7 @@ fn decode_node_usage(usage: v1::NodeUsage) -> Result<Usage> {
         work: work.collect(),
         broken_links: usage.broken_links,
         old_version_bytes: usage.old_version_bytes.iter().map(|it| (ShardId(it.shard), it.bytes)).collect(),
+        expiring_keys: usage.expiring_keys.iter().map(|it| (ShardId(it.shard), it.keys)).collect(),
         requests: usage.requests.into_iter().map(decode_requests).collect::<Result<_>>()?,
     })
 }

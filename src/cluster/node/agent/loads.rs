@@ -34,6 +34,7 @@ struct LedShard {
     rates: Rates,
     bounds: u64,
     old_version_bytes: u64,
+    expiring_keys: u64,
     /// `None` if the reports of this round have no room for it.
     requests: Option<RequestSample>,
 }
@@ -65,6 +66,14 @@ impl LedShards {
         all.filter(|(_, bytes)| *bytes > 0).collect()
     }
 
+    /// For those of these shards that have keys with a time to live.
+    pub(super) fn expiring_keys_of(&self, reports: &[ShardReport]) -> BTreeMap<ShardId, u64> {
+        let all = reports
+            .iter()
+            .filter_map(|report| Some((report.shard, self.0.get(&report.shard)?.expiring_keys)));
+        all.filter(|(_, keys)| *keys > 0).collect()
+    }
+
     /// Takes the samples of requests of these shards.
     pub(super) fn take_requests(&mut self, reports: &[ShardReport]) -> BTreeMap<ShardId, RequestSample> {
         let take =
@@ -84,9 +93,11 @@ impl LedShards {
             rates: Rates::begin(replica.load_counter(), now),
             bounds,
             old_version_bytes: 0,
+            expiring_keys: 0,
             requests: None,
         });
         lead.old_version_bytes = replica.reader().old_version_bytes();
+        lead.expiring_keys = replica.expiring_keys(bounds);
         if std::mem::replace(&mut lead.bounds, bounds) != bounds {
             lead.rates = Rates::begin(replica.load_counter(), now);
         }

@@ -207,6 +207,7 @@ impl Reporter {
                     work: self.led_shards.work_of(&reports),
                     broken_links: self.reported.fitness.own(None).lasting_broken_links,
                     old_version_bytes: self.led_shards.old_version_bytes_of(&reports),
+                    expiring_keys: self.led_shards.expiring_keys_of(&reports),
                     requests: self.led_shards.take_requests(&reports),
                 },
                 led: std::mem::replace(&mut reports, rest),

@@ -16,6 +16,7 @@ use quorate_api::wire::request::{
 };
 use quorate_api::wire::trace::{Kind, Span};
 use quorate_base::env::disk_reads::DiskReads;
+use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::{TaskSet, offload};
 use quorate_base::hlc::OBSERVE_AHEAD_MS_MAX;
 use quorate_base::injected::is_injected;
@@ -68,6 +69,15 @@ struct Inner {
     unapplied: Mutex<Unapplied>,
     catch_ups: CatchUpDriver,
     disk_reads: DiskReads,
+    expiring_keys: Mutex<ExpiringKeys>,
+}
+
+/// The number of keys with a time to live, as the leader's expiry task has counted them.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ExpiringKeys {
+    /// The epoch of the shard's bounds at that time.
+    pub bounds: u64,
+    pub keys: u64,
 }
 
 impl Replica {
@@ -106,6 +116,7 @@ impl Replica {
             unapplied: Mutex::default(),
             catch_ups: CatchUpDriver::new(catch_up_turns),
             disk_reads,
+            expiring_keys: Mutex::default(),
         };
         let replica = Replica { inner: Arc::new(inner) };
         if replica.is_read_replica() {
@@ -136,6 +147,16 @@ impl Replica {
     /// The replica's load.
     pub fn load_counter(&self) -> &LoadCounter {
         &self.inner.load_counter
+    }
+
+    /// The number of keys with a time to live; 0 unless they were counted with this epoch of the bounds.
+    pub fn expiring_keys(&self, bounds: u64) -> u64 {
+        let counted = *self.inner.expiring_keys.locked();
+        if counted.bounds == bounds { counted.keys } else { 0 }
+    }
+
+    pub fn set_expiring_keys(&self, counted: ExpiringKeys) {
+        *self.inner.expiring_keys.locked() = counted;
     }
 
     pub(super) fn clock(&self) -> &ClusterClock {

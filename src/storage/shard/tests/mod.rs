@@ -14,6 +14,7 @@ mod ranges;
 mod readers;
 mod rolling_hash;
 mod scanned;
+mod sizes;
 mod slots;
 mod snapshots;
 mod split;
