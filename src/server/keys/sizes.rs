@@ -1,8 +1,9 @@
 //! Measures the shards that this node leads. Placement and the limits of keyspaces need their exact sizes.
 //!
-//! - **A split divides the size as it was measured before,** so writes in between are counted in the wrong half. The leader
-//!   therefore measures a shard after each change of its range, and proposes a correction. Then it measures again, since a
-//!   correction may be ignored, or be made by two leaders.
+//! - **A split divides the size inexactly.** The leader therefore measures each half, and proposes a correction. Then it measures
+//!   again, since a correction may be ignored, or be made by two leaders.
+//! - **The leader confirms an exact size in the log,** so that no later leader reads the shard again. The confirmation is part of
+//!   the row: it outlasts restarts and snapshots, and the merge of two confirmed shards.
 //! - **A keyspace of etcd clients stores its history as keys.** Each revision has one, which lists its changes. These *revision
 //!   lists* do not count for the limit of the keyspace.
 //! - **The size of old versions is not stored.** The leader measures it once too, since a move must count them.
@@ -11,7 +12,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
@@ -20,6 +21,7 @@ use quorate_api::etcd::names;
 use quorate_base::env::tasks::{TaskResult, offload};
 use quorate_base::types::keyspace::KeyspaceName;
 use quorate_base::types::node::DiskSpace;
+use quorate_base::types::report::AFTER_0_11_FEATURE_LEVEL;
 use quorate_base::types::{KeyRange, ReplicaId, ShardId};
 use quorate_cluster::node::replicas::read_error::read_failed;
 use quorate_cluster::node::replicas::replica::Replica;
@@ -37,6 +39,10 @@ const TICK: Duration = Duration::from_secs(1);
 const MEASURED_MAX: usize = 16;
 /// The pause after a shard was measured, as a multiple of the time that it took.
 const PAUSE_FACTOR: u32 = 9;
+/// Measuring a shard with fewer keys costs less than waking its group for a confirmation.
+const CONFIRMED_KEYS_MIN: u64 = 1_000;
+/// A shard without a majority delays the others by at most this time.
+const CONFIRMATION_MAX: Duration = Duration::from_secs(2);
 
 /// A replica with the epoch of its shard's bounds, which rises with each split and merge.
 type Bounds = (ReplicaId, u64);
@@ -62,49 +68,79 @@ async fn correct_some(host: &Host, exact: &mut BTreeMap<ReplicaId, u64>, sweep: 
     if host.disk.space.disk_space() == DiskSpace::Full {
         return;
     }
-    let is_exact = |replica: &Replica| {
-        exact.get(&replica.group().replica()) == Some(&replica.reader().row().descriptor.epoch.bounds)
-    };
-    let mut replicas = sweep.next(&host.replicas.registry);
-    replicas.retain(|replica| replica.leads() && !is_exact(replica));
-    replicas.iter().for_each(|replica| sweep.keep(replica));
-    if !replicas.is_empty() {
+
+    let can_confirm = host.cluster.members.all_support(AFTER_0_11_FEATURE_LEVEL);
+    let mut unmeasured = Vec::new();
+    let mut unconfirmed = Vec::new();
+    for replica in sweep.next(&host.replicas.registry) {
+        let row = replica.reader().row();
+        if !replica.leads() || row.is_size_confirmed {
+            continue;
+        }
+        if exact.get(&replica.group().replica()) != Some(&row.descriptor.epoch.bounds) {
+            sweep.keep(&replica);
+            unmeasured.push(replica);
+        } else if can_confirm && row.size.keys >= CONFIRMED_KEYS_MIN && row.frozen().is_none() {
+            unconfirmed.push((replica, row.descriptor.epoch));
+        }
+    }
+    if !unmeasured.is_empty() {
         exact.retain(|replica, _| !host.replicas.registry.is_retired(*replica));
     }
 
+    for (replica, epoch) in unconfirmed {
+        if let Ok(Err(error)) = timeout(CONFIRMATION_MAX, replica.confirm_size(epoch)).await {
+            debug!(group = %replica.group().id(), %error, "size not confirmed; this is repeated");
+        }
+    }
+
     // Recently written shards come first. Otherwise a new split would wait for all idle shards after a start of the node.
-    replicas.sort_by_cached_key(|replica| replica.reader().last_timestamp());
-    for replica in replicas.iter().rev().take(MEASURED_MAX) {
-        match correct_shard(replica).await {
-            Ok(bounds) => exact.extend(bounds),
+    unmeasured.sort_by_cached_key(|replica| replica.reader().last_timestamp());
+    let mut pause = Duration::ZERO;
+    for replica in unmeasured.iter().rev().take(MEASURED_MAX) {
+        match correct_shard(replica, &mut pause).await {
+            Ok(Some((id, bounds))) => {
+                exact.insert(id, bounds);
+                sleep(std::mem::take(&mut pause)).await;
+            }
+            // The pause comes later, since the other half of a split has a wrong size too.
+            Ok(None) => {}
             Err(error) => debug!(group = %replica.group().id(), %error, "size not checked; this is repeated"),
         }
     }
+    if !pause.is_zero() {
+        sleep(pause).await;
+    }
 }
 
-/// Measures a shard. Returns its bounds if the recorded size is right, and otherwise proposes a correction.
-async fn correct_shard(replica: &Replica) -> Result<Option<Bounds>> {
+/// Measures a shard, and adds to the `pause` for that. Returns its bounds if the recorded size is right, and otherwise proposes
+/// a correction.
+async fn correct_shard(replica: &Replica, pause: &mut Duration) -> Result<Option<Bounds>> {
     let group = replica.group();
+    let term = group.leading()?;
     let reader = replica.reader().clone();
     let row = reader.row();
     let epoch = row.descriptor.epoch;
     let recorded = row.size;
 
+    // A correction by an earlier leader could still change the size.
+    if row.applied.position.is_none_or(|position| position.term < term) {
+        return Ok(None);
+    }
+
     let began = Instant::now();
     let measured = offload(move || reader.measure_at(&row, &row.descriptor.range)).await;
-    let pause = began.elapsed() * PAUSE_FACTOR;
+    *pause += began.elapsed() * PAUSE_FACTOR;
 
-    let exact = match measured.map_err(|error| read_failed(error, group.id()))? {
-        Some(Measured { size, .. }) if size == recorded => Some((group.replica(), epoch.bounds)),
+    match measured.map_err(|error| read_failed(error, group.id()))? {
+        Some(Measured { size, .. }) if size == recorded => Ok(Some((group.replica(), epoch.bounds))),
         Some(Measured { size: measured, .. }) => {
             info!(group = %group.id(), recorded = recorded.bytes, measured = measured.bytes, "correcting the size");
             replica.correct_size(epoch, SizeCorrection { recorded, measured }).await?;
-            None
+            Ok(None)
         }
-        None => None,
-    };
-    sleep(pause).await;
-    Ok(exact)
+        None => Ok(None),
+    }
 }
 
 /// Measures old versions until the node stops. They can be many times the size of a shard, so this is a task of its own.

@@ -277,6 +277,13 @@ impl<'e> Applier<'e> {
             Body::CorrectSize(correction) => {
                 if has_same_bounds {
                     self.row.size = self.row.size.with(correction.measured).without(correction.recorded);
+                    self.row.is_size_confirmed = false;
+                }
+                Ok(Answer::Writes(Vec::new()))
+            }
+            Body::ConfirmSize => {
+                if has_same_bounds {
+                    self.row.is_size_confirmed = true;
                 }
                 Ok(Answer::Writes(Vec::new()))
             }
@@ -370,7 +377,7 @@ fn answer_to_stale(body: &Body) -> Answer {
         Body::Steps(steps) => Answer::Steps(vec![StepOutcome::StaleTimestamp; steps.len()]),
         Body::Split(_) => Answer::Split(SplitOutcome::StaleTimestamp),
         Body::Merge(_) => Answer::Merge(MergeOutcome::StaleTimestamp),
-        Body::CorrectSize(_) | Body::HoldHistory(_) => Answer::Writes(Vec::new()),
+        Body::CorrectSize(_) | Body::ConfirmSize | Body::HoldHistory(_) => Answer::Writes(Vec::new()),
     }
 }
 

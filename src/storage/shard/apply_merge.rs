@@ -80,7 +80,9 @@ impl Applier<'_> {
             Body::Split(_) => Some(Answer::Split(SplitOutcome::Merging)),
             Body::Merge(MergeStep::Unfreeze(unfreeze)) if ends_freeze(frozen, unfreeze) => None,
             Body::Merge(step) => Some(Answer::Merge(self.merge_outcome_while_frozen(step, frozen))),
-            Body::CorrectSize(_) | Body::HoldHistory(_) => Some(Answer::Writes(Vec::new())),
+            Body::CorrectSize(_) | Body::ConfirmSize | Body::HoldHistory(_) => {
+                Some(Answer::Writes(Vec::new()))
+            }
         }
     }
 

@@ -60,6 +60,8 @@ pub mod kind {
     pub const COPYING_WRITES: u8 = 21;
     /// The same for steps of writes to several shards.
     pub const COPYING_STEPS: u8 = 22;
+    /// Records that the size of the shard is exact.
+    pub const CONFIRM_SIZE: u8 = 23;
 }
 
 const FORMAT: u8 = 1;
@@ -97,6 +99,8 @@ pub enum Body {
     Steps(Vec<Step>),
     /// Ignored if the shard's range has changed since the epoch in the header. Answered like an entry without writes.
     CorrectSize(SizeCorrection),
+    /// Records that the size is exact. Ignored and answered like [`Body::CorrectSize`]. 0.11.0 cannot apply it.
+    ConfirmSize,
     /// Keeps the history from this timestamp on, or all that is left of it. Answered like an entry without writes.
     HoldHistory(Timestamp),
 }
@@ -175,6 +179,7 @@ impl Body {
             Body::Merge(MergeStep::Unfreeze(_)) => kind::UNFREEZE,
             Body::Steps(_) => kind::STEPS,
             Body::CorrectSize(_) => kind::CORRECT_SIZE,
+            Body::ConfirmSize => kind::CONFIRM_SIZE,
             Body::HoldHistory(_) => kind::HOLD_HISTORY,
         }
     }
@@ -189,6 +194,7 @@ impl Body {
             | Body::Split(_)
             | Body::Merge(_)
             | Body::CorrectSize(_)
+            | Body::ConfirmSize
             | Body::HoldHistory(_) => Timestamp::ZERO,
         }
     }
@@ -199,9 +205,11 @@ impl Body {
         match self {
             Body::Writes(writes) => writes.iter().map(|write| BESIDE_KEYS_AND_VALUES + write.bytes()).sum(),
             Body::Steps(steps) => steps.iter().map(|step| BESIDE_KEYS_AND_VALUES + step.bytes()).sum(),
-            Body::Split(_) | Body::Merge(_) | Body::CorrectSize(_) | Body::HoldHistory(_) => {
-                BESIDE_KEYS_AND_VALUES
-            }
+            Body::Split(_)
+            | Body::Merge(_)
+            | Body::CorrectSize(_)
+            | Body::ConfirmSize
+            | Body::HoldHistory(_) => BESIDE_KEYS_AND_VALUES,
         }
     }
 
@@ -210,7 +218,11 @@ impl Body {
         match self {
             Body::Writes(writes) => (writes.len() as u64).max(1),
             Body::Steps(steps) => (steps.len() as u64).max(1),
-            Body::Split(_) | Body::Merge(_) | Body::CorrectSize(_) | Body::HoldHistory(_) => 1,
+            Body::Split(_)
+            | Body::Merge(_)
+            | Body::CorrectSize(_)
+            | Body::ConfirmSize
+            | Body::HoldHistory(_) => 1,
         }
     }
 }
@@ -230,6 +242,7 @@ impl Command {
             Body::Steps(steps) => value::append(&mut out, steps),
             Body::Split(split) => value::append(&mut out, split),
             Body::CorrectSize(correction) => value::append(&mut out, correction),
+            Body::ConfirmSize => {}
             Body::HoldHistory(from) => value::append(&mut out, from),
             Body::Merge(MergeStep::Prepare(prepare)) => value::append(&mut out, prepare),
             Body::Merge(MergeStep::Absorb(absorb)) => value::append(&mut out, absorb),
@@ -275,6 +288,10 @@ impl Command {
             (FORMAT, kind::SPLIT) => Body::Split(value::decode_fields("a split", body)?),
             (FORMAT, kind::CORRECT_SIZE) => {
                 Body::CorrectSize(value::decode_fields("a corrected size", body)?)
+            }
+            (FORMAT, kind::CONFIRM_SIZE) => {
+                value::decode_fields::<()>("a confirmed size", body)?;
+                Body::ConfirmSize
             }
             (FORMAT, kind::HOLD_HISTORY) => Body::HoldHistory(value::decode_fields("a hold", body)?),
             (FORMAT, kind) => match decode_step(kind, body)? {
@@ -458,6 +475,9 @@ mod tests {
         let hold = Command { body: Body::HoldHistory(Timestamp(9)), ..command() };
         assert_eq!(Command::decode(&old(13, &[9])).unwrap(), hold);
         assert_eq!(hold.encode(), old(13, &[9]));
+        let confirmation = Command { body: Body::ConfirmSize, ..command() };
+        assert_eq!(Command::decode(&old(23, &[])).unwrap(), confirmation);
+        assert_eq!(confirmation.encode(), old(23, &[]));
     }
 
     #[test]

@@ -70,7 +70,7 @@ impl TouchedKeys {
             }
             Body::Steps(_) if is_injected("read-overlooks-steps") => {}
             Body::Steps(steps) => operations.extend(steps.iter().flat_map(operations_of)),
-            Body::CorrectSize(_) | Body::HoldHistory(_) => {}
+            Body::CorrectSize(_) | Body::ConfirmSize | Body::HoldHistory(_) => {}
             Body::Split(_) | Body::Merge(_) => return None,
         }
 

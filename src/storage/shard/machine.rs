@@ -112,6 +112,7 @@ pub(super) fn first_row(slot: Slot, seed: Seed) -> Row {
         history_retention_ms: seed.history_retention_ms.max(seed.retry_window_ms),
         retry_window_ms: seed.retry_window_ms,
         size: Size::default(),
+        is_size_confirmed: false,
         split_origin: None,
         rolling_hash: RollingHash::default(),
         merge: Merge::default(),

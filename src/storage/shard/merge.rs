@@ -251,6 +251,7 @@ pub(crate) fn merged(left: &Row, right: &Row, frozen: &Frozen) -> Row {
         retry_window_ms,
         holds: left.holds.with(&right.holds),
         size: left.size.with(right.size),
+        is_size_confirmed: left.is_size_confirmed && right.is_size_confirmed,
         rolling_hash: rolling_hash::of_merged(left.rolling_hash, frozen.rolling_hash),
         merge: Merge {
             role: MergeRole::Idle,

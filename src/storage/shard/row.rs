@@ -16,6 +16,8 @@ use crate::shard::undecided::Undecided;
 const FORMAT: u8 = 3;
 /// The same fields, followed by the holds. Earlier releases share a cluster with this one only while no row has holds.
 const FORMAT_WITH_HOLDS: u8 = 4;
+/// Like [`FORMAT_WITH_HOLDS`], for a row whose size is confirmed. No row has it while a node of 0.11.0 is in the cluster.
+const FORMAT_WITH_CONFIRMED_SIZE: u8 = 5;
 
 /// The row of a replica. Changes in the same batch as the keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,9 +45,11 @@ pub struct Row {
     pub history_retention_ms: u64,
     /// How long outcomes are kept, in milliseconds.
     pub retry_window_ms: u64,
-    /// The shard's size. After a split it is off by the writes made while the split was planned, until the leader
-    /// corrects it.
+    /// The shard's size. After a split it is an estimate, until the leader corrects it.
     pub size: Size,
+    /// Whether a leader has found `size` to be exact. Writes keep it so. Stored as the format: see [`Row::encode`].
+    #[serde(skip)]
+    pub is_size_confirmed: bool,
     /// The split that created the shard. `None` for the first shard, and until a replica has applied
     /// something.
     pub split_origin: Option<SplitOrigin>,
@@ -129,19 +133,23 @@ struct AppliedFields {
 }
 
 impl Row {
-    /// Encodes the row. Only a row with holds has a format with room for them.
+    /// Encodes the row. It gets the earliest format that can express it.
     pub fn encode(&self) -> Vec<u8> {
-        match self.holds.is_empty() {
-            true => value::encode(FORMAT, self),
-            false => value::encode(FORMAT_WITH_HOLDS, &(self, &self.holds)),
+        if self.is_size_confirmed {
+            value::encode(FORMAT_WITH_CONFIRMED_SIZE, &(self, &self.holds))
+        } else if self.holds.is_empty() {
+            value::encode(FORMAT, self)
+        } else {
+            value::encode(FORMAT_WITH_HOLDS, &(self, &self.holds))
         }
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Row, MachineError> {
         const WHAT: &str = "the row of a replica";
         let mut row: Row = match bytes.first() {
-            Some(&FORMAT_WITH_HOLDS) => {
-                value::decode(WHAT, FORMAT_WITH_HOLDS, bytes).map(|(row, holds)| Row { holds, ..row })?
+            Some(&format @ (FORMAT_WITH_HOLDS | FORMAT_WITH_CONFIRMED_SIZE)) => {
+                let (row, holds): (Row, Holds) = value::decode(WHAT, format, bytes)?;
+                Row { holds, is_size_confirmed: format == FORMAT_WITH_CONFIRMED_SIZE, ..row }
             }
             _ => value::decode(WHAT, FORMAT, bytes)?,
         };
@@ -327,6 +335,7 @@ mod tests {
             history_retention_ms: 5,
             retry_window_ms: 6,
             size: Size { keys: 8, bytes: 9 },
+            is_size_confirmed: false,
             split_origin: None,
             rolling_hash: RollingHash(7),
             merge: Merge::default(),

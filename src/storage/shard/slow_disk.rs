@@ -101,6 +101,8 @@ fn keys_of(body: &Body) -> Vec<&Key> {
     match body {
         Body::Writes(writes) => writes.iter().flat_map(Write::keys).collect(),
         Body::Steps(steps) => steps.iter().filter_map(Step::part).flat_map(Part::keys).collect(),
-        Body::Split(_) | Body::Merge(_) | Body::CorrectSize(_) | Body::HoldHistory(_) => Vec::new(),
+        Body::Split(_) | Body::Merge(_) | Body::CorrectSize(_) | Body::ConfirmSize | Body::HoldHistory(_) => {
+            Vec::new()
+        }
     }
 }

@@ -60,6 +60,7 @@ pub(crate) fn halves(
     let left = Row {
         undecided: row.undecided.within(&left_range),
         size: left_size,
+        is_size_confirmed: false,
         slot_ranges: row.slot_ranges_in(&left_range),
         descriptor: ShardDescriptor { range: left_range, epoch, ..descriptor.clone() },
         ..row.clone()
@@ -102,6 +103,7 @@ fn row_of_child(
     Row {
         undecided: parent.undecided.within(&descriptor.range),
         size,
+        is_size_confirmed: false,
         slot_ranges: parent.slot_ranges_in(&descriptor.range),
         applied: Applied {
             position: Some(FIRST),

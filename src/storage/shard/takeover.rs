@@ -141,6 +141,7 @@ fn row_after(source: &Row, descriptor: ShardDescriptor, now: Timestamp) -> Row {
             membership: Membership::of(&descriptor.replicas).encode(),
         },
         slot_ranges: source.slot_ranges_in(&descriptor.range),
+        is_size_confirmed: false,
         last_timestamp: now,
         floors: Floors { history: now, outcomes: now },
         ceiling: now,

@@ -4,15 +4,49 @@ use std::time::Duration;
 
 use quorate::client::Kv;
 use quorate::client::kv::WriteOptions;
-use quorate::types::Ttl;
+use quorate::types::report::AFTER_0_11_FEATURE_LEVEL;
 use quorate::types::request::Operation;
+use quorate::types::{Key, Ttl};
 use tokio::time::sleep;
 
 use crate::contention::{client, leader_of, three_shards};
 use crate::levels::simulated;
+use crate::simulation::cluster::Cluster;
 
 /// In this time a leader has looked at all its shards.
 const COUNTED: Duration = Duration::from_secs(15);
+
+/// For each node, whether the size of the first shard is confirmed.
+fn confirmations(cluster: &Cluster) -> Vec<bool> {
+    let replicas =
+        cluster.open().into_iter().map(|(_, node)| node.registry.shard_of(&Key::from("a")).unwrap());
+    replicas.map(|replica| replica.reader().row().is_size_confirmed).collect()
+}
+
+#[test]
+fn a_size_is_confirmed_on_all_replicas_when_all_nodes_are_upgraded() {
+    simulated(async |cluster| {
+        // The leader of placement does not send its own report through the network.
+        let nodes = cluster.ids();
+        let earlier_level = AFTER_0_11_FEATURE_LEVEL - 1;
+        cluster
+            .net
+            .change(|links| links.earlier = nodes[..2].iter().map(|&id| (id, earlier_level)).collect());
+        let clock = three_shards(cluster).await;
+        let kv = Kv::new(client(&nodes, cluster, &clock));
+        for batch in 0..10 {
+            let put =
+                |number| Operation::Put { key: format!("a/{batch}/{number}").into(), value: "1".into() };
+            kv.write(Vec::new(), (0..100).map(put).collect(), WriteOptions::default()).await.unwrap();
+        }
+        sleep(COUNTED).await;
+        assert_eq!(confirmations(cluster), [false; 3]);
+
+        cluster.net.change(|links| links.earlier.clear());
+        sleep(2 * COUNTED).await;
+        assert_eq!(confirmations(cluster), [true; 3]);
+    });
+}
 
 #[test]
 fn a_leader_counts_the_keys_with_a_time_to_live_until_they_end() {

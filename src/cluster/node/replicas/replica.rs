@@ -209,6 +209,12 @@ impl Replica {
         self.change(measured_at, Body::CorrectSize(correction), |_no_writes| Some(())).await
     }
 
+    /// Records that the size is exact, under the conditions of [`Replica::correct_size`]. All nodes must have the feature
+    /// level after 0.11.0. Not cancel-safe: a dropped call may have taken effect.
+    pub async fn confirm_size(&self, measured_at: Epoch) -> Result<()> {
+        self.change(measured_at, Body::ConfirmSize, |_no_writes| Some(())).await
+    }
+
     /// Performs a step of a merge, if this replica is the leader and the shard's epoch is still `planned`.
     /// Not cancel-safe: a dropped call may have taken effect.
     pub async fn merge(&self, planned: Epoch, step: MergeStep) -> Result<MergeOutcome> {

@@ -1,5 +1,6 @@
 //! What a leader knows about a shard without reading all its keys.
 
+use crate::shard::command::SizeCorrection;
 use crate::shard::tests::counted_disk::CountedDisk;
 use crate::shard::tests::split::{Run, put};
 
@@ -13,6 +14,59 @@ fn filled(engine: Arc<dyn Engine>) -> Run {
         run.writes(REPLICA, write);
     }
     run
+}
+
+fn apply(run: &mut Run, replica: ReplicaId, body: Body) {
+    let header = Header { timestamp: run.leader.timestamp(1), ..Header::default() };
+    run.node.apply(replica, header, body);
+}
+
+#[test]
+fn a_confirmed_size_outlasts_a_restart_and_a_snapshot_but_not_a_correction() {
+    let mut run = filled(memory());
+    apply(&mut run, REPLICA, Body::ConfirmSize);
+    assert!(reopened(run.node.engine.clone()).reader().row().is_size_confirmed);
+
+    let mut target = seeded(memory());
+    let mut source = run.node.machines[&REPLICA].snapshot().unwrap();
+    drain(&mut *source, &mut target).unwrap();
+    assert!(target.reader().row().is_size_confirmed);
+    assert_eq!(hash(&target), hash(&run.node.machines[&REPLICA]));
+
+    let correction = SizeCorrection { recorded: Size::default(), measured: Size { keys: 1, bytes: 1 } };
+    apply(&mut run, REPLICA, Body::CorrectSize(correction));
+    assert!(!run.node.row(REPLICA).is_size_confirmed);
+}
+
+#[test]
+fn a_split_ends_the_confirmation_of_a_size_and_a_merge_needs_that_of_both_shards() {
+    let mut run = filled(memory());
+    for confirmed_halves in [2, 1, 0] {
+        run.node.split(&mut run.leader, REPLICA, key(50));
+        let right = run.node.replica_of(&key(50));
+        assert!(!run.node.row(REPLICA).is_size_confirmed && !run.node.row(right).is_size_confirmed);
+
+        for half in [REPLICA, right].into_iter().take(confirmed_halves) {
+            apply(&mut run, half, Body::ConfirmSize);
+        }
+        let attempt = run.prepare(REPLICA, right);
+        let absorb = run.freeze(right, attempt);
+        run.absorb(REPLICA, absorb);
+        assert_eq!(run.node.row(REPLICA).is_size_confirmed, confirmed_halves == 2);
+    }
+}
+
+#[test]
+fn a_confirmation_from_before_a_split_is_ignored() {
+    let mut run = filled(memory());
+    let epoch = run.node.row(REPLICA).descriptor.epoch;
+    run.node.split(&mut run.leader, REPLICA, key(50));
+
+    let header = Header { timestamp: run.leader.timestamp(1), epoch, ..Header::default() };
+    run.leader.index = run.node.row(REPLICA).applied.position.unwrap().index;
+    let entry = run.leader.entry(Payload::Command(Command { header, body: Body::ConfirmSize }.encode()));
+    run.node.machines.get_mut(&REPLICA).unwrap().apply(&[entry]).unwrap();
+    assert!(!run.node.row(REPLICA).is_size_confirmed);
 }
 
 #[test]
