@@ -6,7 +6,8 @@
 //!   the row: it outlasts restarts and snapshots, and the merge of two confirmed shards.
 //! - **A keyspace of etcd clients stores its history as keys.** Each revision has one, which lists its changes. These *revision
 //!   lists* do not count for the limit of the keyspace.
-//! - **The size of old versions is not stored.** The leader measures it once too, since a move must count them.
+//! - **The size of old versions is not stored.** A move must count them, so the leader measures them if its replica has not
+//!   seen the whole history. That reads the writes of that time, not the current keys.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

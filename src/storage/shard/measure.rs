@@ -56,7 +56,8 @@ impl ShardReader {
 
     /// Whether that estimate is for the replica's present keys.
     pub fn knows_old_versions(&self) -> bool {
-        self.old_versions().measured_in == self.row().slot_ranges
+        let unknown_up_to = self.old_versions().unknown_up_to;
+        unknown_up_to <= self.row().floors.history
     }
 
     /// Corrects that estimate. Reads all old versions, but not their long values.
@@ -77,7 +78,9 @@ impl ShardReader {
 
         let mut old_versions = self.old_versions();
         old_versions.set_measured(size, mark, self.row().last_timestamp);
-        old_versions.measured_in.clone_from(&row.slot_ranges);
+        if self.row().slot_ranges == row.slot_ranges {
+            old_versions.unknown_up_to = Timestamp::ZERO;
+        }
         Ok(())
     }
 

@@ -1,14 +1,12 @@
 //! Estimates the bytes of a replica's replaced and deleted versions, which its snapshot includes. Pure.
 //!
-//! The estimate is only in memory. It counts what entries replace, so it must be measured once after a start, a snapshot, a
-//! split or a merge.
+//! The estimate is only in memory. It counts what entries replace, so it is wrong after a start, a snapshot, a split or a
+//! merge, until it is measured or the history of that time has ended.
 
 use std::collections::VecDeque;
 
 use quorate_base::types::Timestamp;
 use quorate_base::types::shard::Size;
-
-use crate::shard::row::SlotRange;
 
 /// What a version needs besides its key and its value.
 const VERSION_BYTES: u64 = 60;
@@ -21,8 +19,8 @@ pub(super) struct OldVersions {
     periods: VecDeque<Period>,
     /// All bytes that were added since the start.
     added_bytes: u64,
-    /// Where the keys were at the last measurement.
-    pub(super) measured_in: Vec<SlotRange>,
+    /// The estimate is wrong for the versions that were replaced up to this timestamp.
+    pub(super) unknown_up_to: Timestamp,
 }
 
 #[derive(Debug)]
@@ -32,6 +30,11 @@ struct Period {
 }
 
 impl OldVersions {
+    /// Begins to count after this timestamp.
+    pub(super) fn after(timestamp: Timestamp) -> OldVersions {
+        OldVersions { unknown_up_to: timestamp, ..OldVersions::default() }
+    }
+
     /// Counts versions that were replaced up to `at`, and drops those that no reader above `floor` can see.
     pub(super) fn add(&mut self, replaced: Size, at: Timestamp, floor: Timestamp) {
         while self.periods.pop_front_if(|period| period.last <= floor).is_some() {}

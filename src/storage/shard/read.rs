@@ -166,6 +166,7 @@ impl ShardReader {
         row: Row,
     ) -> ShardReader {
         let recent_changes = RecentChanges::new(Arc::clone(slots.change_memory()), row.last_timestamp);
+        let old_versions = OldVersions::after(row.last_timestamp);
         ShardReader {
             engine,
             ended: slots.ended(replica),
@@ -173,7 +174,7 @@ impl ShardReader {
             row: Arc::new(RwLock::new(Arc::new(row))),
             recent_hashes: Arc::default(),
             recent_changes: Arc::new(Mutex::new(recent_changes)),
-            old_versions: Arc::default(),
+            old_versions: Arc::new(Mutex::new(old_versions)),
             quarantined: Arc::default(),
         }
     }
@@ -216,6 +217,11 @@ impl ShardReader {
     }
 
     fn set_row(&self, row: Row) {
+        // Locked until the row is set, so that a measurement of the earlier keys cannot end in between.
+        let mut old_versions = self.old_versions();
+        if row.slot_ranges != self.row().slot_ranges {
+            old_versions.unknown_up_to = row.last_timestamp;
+        }
         *self.row.write().expect("no holder of the lock panics") = Arc::new(row);
     }
 

@@ -79,3 +79,15 @@ fn the_search_for_expiring_keys_reads_no_other_keys() {
     assert!(reader.expiring().unwrap().is_empty());
     assert_eq!(disk.counts.engine_reads.load(Ordering::Relaxed), 1, "one scan without a record");
 }
+
+#[test]
+fn old_versions_need_no_measurement_when_the_history_before_a_split_has_ended() {
+    let mut run = filled(memory());
+    let reader = run.node.machines[&REPLICA].reader();
+    run.node.split(&mut run.leader, REPLICA, key(50));
+    assert!(!reader.knows_old_versions());
+
+    run.leader.wall_ms += 2 * HISTORY_MS;
+    apply(&mut run, REPLICA, Body::Writes(Vec::new()));
+    assert!(reader.knows_old_versions());
+}

@@ -79,9 +79,11 @@ fn old_versions_are_counted_as_they_are_measured() {
         machine.apply(&[leader.command(vec![write]).0]).unwrap();
     }
 
-    let reader = machine.reader();
-    let counted = reader.old_version_bytes();
-    assert!((24_000..24_400).contains(&counted) && !reader.knows_old_versions(), "{counted}");
+    let counted = machine.reader().old_version_bytes();
+    assert!((24_000..24_400).contains(&counted) && machine.reader().knows_old_versions(), "{counted}");
+
+    let reader = reopened(machine.reader().engine().clone()).reader();
+    assert!(!reader.knows_old_versions());
     reader.measure_old_versions().unwrap();
     assert_eq!((reader.old_version_bytes(), reader.knows_old_versions()), (counted, true));
 }
