@@ -24,7 +24,8 @@ impl Host {
             return Ok((left, right));
         }
 
-        let (left, right) = split::split(&replica, &self.cluster.placement, split.at, None).await?;
+        let (left, right) =
+            split::split(&replica, &self.cluster.placement, &self.cluster.keyspaces, split.at, None).await?;
         self.cluster.router.learn(&right, Some(self.identity.node));
         Ok((left, right))
     }

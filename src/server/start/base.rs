@@ -202,6 +202,7 @@ impl Base {
             me: self.identity.node,
             registry: Arc::clone(&self.stores.registry),
             placement: placement.clone(),
+            keyspaces: Arc::clone(&self.keyspaces),
             changes: changes.clone(),
             merges: merges.clone(),
             router: Arc::clone(&self.router),

@@ -121,7 +121,7 @@ pub struct Split {
     pub at: Key,
     /// The id of the right half. Never used before.
     pub child: ShardId,
-    /// The size of the left half, measured when the split was planned.
+    /// The size of the left half, measured or estimated when the split was planned.
     pub left: Size,
     /// The replicas of the right half, one on each node that has a replica of the shard. Their ids were never
     /// used before.

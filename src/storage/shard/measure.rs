@@ -103,14 +103,40 @@ impl ShardReader {
 
     /// The size of all keys below `at`.
     pub fn size_below(&self, at: &Key) -> Result<Size, MachineError> {
+        self.estimate_size_below(at, u64::MAX)
+    }
+
+    /// Estimates the size below `at`, and reads at most `keys_max` keys on each side. If one side has no more than these, the
+    /// result is as good as the shard's size. Otherwise it is half of that, so neither side is more than twice its estimate.
+    pub fn estimate_size_below(&self, at: &Key, keys_max: u64) -> Result<Size, MachineError> {
         let row = self.row();
         let below = KeyRange { start: row.descriptor.range.start.clone(), end: Some(at.clone()) };
+        if let Some(size) = self.size_if_small(&row, &below, keys_max)? {
+            return Ok(size);
+        }
+
+        let above = KeyRange { start: at.clone(), end: row.descriptor.range.end.clone() };
+        let half = Size { keys: row.size.keys / 2, bytes: row.size.bytes / 2 };
+        let size_above = self.size_if_small(&row, &above, keys_max)?;
+        Ok(size_above.map_or(half, |size| self.row().size.without(size)))
+    }
+
+    /// The size of a range; `None` if it has more than `keys_max` keys.
+    fn size_if_small(
+        &self,
+        row: &Row,
+        range: &KeyRange,
+        keys_max: u64,
+    ) -> Result<Option<Size>, MachineError> {
         let mut size = Size::default();
-        self.for_each_key(&row, &below, |_, key_size| {
+        self.for_each_key(row, range, |_, key_size| {
             size = size.with(key_size);
-            true
+            size.keys <= keys_max
         })?;
-        Ok(size)
+        if size.keys > keys_max {
+            return Ok(None);
+        }
+        Ok(Some(size))
     }
 
     /// The size of all keys, measured.

@@ -53,7 +53,7 @@ pub(crate) fn halves(
     };
     let members = members_of_child(descriptor.id, membership, split)?;
 
-    // The left half was measured earlier; later deletes may have made the whole shard smaller.
+    // The left half was measured or estimated earlier; later deletes may have made the whole shard smaller.
     let left_size =
         Size { keys: split.left.keys.min(row.size.keys), bytes: split.left.bytes.min(row.size.bytes) };
     let epoch = Epoch { conf: descriptor.epoch.conf, bounds: descriptor.epoch.bounds + 1 };

@@ -215,12 +215,15 @@ impl Reporter {
                 accepts_certified: self.reported.accepts_certified,
                 since: self.since,
             };
-            let orders = self.placement.report(report).await?;
+            let mut orders = self.placement.report(report).await?;
             if is_removed(self.reported.own.id, &orders.changes.members) {
                 return Ok(Standing::Removed);
             }
             self.acknowledged.record(due);
             self.reported.fitness.set_drained(orders.is_drained);
+            // Before the steps, since a split depends on the keyspaces.
+            self.keyspaces.record(std::mem::take(&mut orders.changes.keyspaces)).await;
+            self.keyspaces.set_limited(orders.limits.usage.iter().map(|usage| usage.name.clone()).collect());
             // Several reports of one round may return the same step. The second one is ignored while the
             // first is running.
             self.steps.push(orders.steps);
@@ -245,7 +248,6 @@ impl Reporter {
             if let Err(error) = self.members.learn_feature_level(orders.feature_level).await {
                 warn!(%error, "feature level not saved; new kinds of commands have to wait");
             }
-            self.keyspaces.record(changes.keyspaces).await;
             // Confirm a new table at once: a command waits until all nodes have it.
             let confirms = self.access.learn(orders.access).await;
             // Set this last, so that changes are sent again if one of them could not be stored.

@@ -39,6 +39,7 @@ use crate::node::changes::split;
 use crate::node::placement::client::PlacementClient;
 use crate::node::replicas::registry::Registry;
 use crate::node::replicas::replica::Replica;
+use crate::node::routing::keyspaces::Keyspaces;
 use crate::node::routing::router::Router;
 
 /// Steps that wait. Full: further steps are dropped, and placement sends them again.
@@ -95,6 +96,8 @@ pub struct Worker {
     pub registry: Arc<Registry>,
     /// Allocates ids.
     pub placement: PlacementClient,
+    /// Decide whether a split needs exact sizes.
+    pub keyspaces: Arc<Keyspaces>,
     /// Changes the replicas of groups.
     pub changes: MembershipChanges,
     /// Merges shards.
@@ -270,7 +273,7 @@ impl Worker {
             }
         };
 
-        let (_, right) = split::split(replica, &self.placement, key, left_size).await?;
+        let (_, right) = split::split(replica, &self.placement, &self.keyspaces, key, left_size).await?;
         self.router.learn(&right, Some(self.me));
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! Splits a shard at a key. `agent/stepper.rs` or the server's `host/leading.rs` requests the split.
 //!
-//! 1. The leader checks the key, and measures the left half unless the caller knows its size.
+//! 1. The leader checks the key, and estimates the size of the left half unless the caller knows it. It measures that half
+//!    only for a keyspace. The server's `keys/sizes.rs` later makes both sizes exact.
 //! 2. Placement allocates ids for the new shard and its replicas.
 //! 3. The leader proposes the split. Every replica then applies it: see `shard/split.rs` in `storage`.
 
@@ -12,6 +13,10 @@ use quorate_storage::shard::command::{Split, SplitOutcome};
 
 use crate::node::placement::client::PlacementClient;
 use crate::node::replicas::replica::{Replica, merge_in_progress};
+use crate::node::routing::keyspaces::Keyspaces;
+
+/// The keys that an estimate reads on each side of the split key. It is exact for a smaller half, such as the newest keys of a log.
+const ESTIMATE_KEYS_MAX: u64 = 50_000;
 
 /// Splits the shard of a replica that is the leader, and returns both halves. Fails if the shard has changed
 /// since it was read here. `left_size` is the size below `at`, if it is known.
@@ -20,6 +25,7 @@ use crate::node::replicas::replica::{Replica, merge_in_progress};
 pub async fn split(
     replica: &Replica,
     placement: &PlacementClient,
+    keyspaces: &Keyspaces,
     at: Key,
     left_size: Option<Size>,
 ) -> Result<(ShardDescriptor, ShardDescriptor)> {
@@ -30,9 +36,11 @@ pub async fn split(
 
     let reader = replica.reader().clone();
     let key = at.clone();
+    let must_be_exact = keyspaces.needs_exact_split(&planned.range, &at);
     let measure = move || match left_size {
         Some(size) => Ok(size),
-        None => reader.size_below(&key),
+        None if must_be_exact => reader.size_below(&key),
+        None => reader.estimate_size_below(&key, ESTIMATE_KEYS_MAX),
     };
     let measured = offload(measure).await;
     let left_size = measured.map_err(|error| Error::Internal(format!("measure {}: {error}", group.id())))?;

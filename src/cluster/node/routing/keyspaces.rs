@@ -5,7 +5,7 @@
 //! that a node that starts without a placement leader can serve keyspaces. Writes must not rely on a late
 //! definition, so a deletion first closes the keyspace (`closed_keyspaces.rs`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, RwLock};
@@ -19,7 +19,7 @@ use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::KeyspaceClosure;
 use quorate_base::env::files::Files;
 use quorate_base::types::keyspace::{Definition, Keyspace, KeyspaceName, Layout};
-use quorate_base::types::{GroupId, Key};
+use quorate_base::types::{GroupId, Key, KeyRange};
 
 use crate::node::members::saved_list;
 use crate::node::members::saved_list::SavedList;
@@ -38,6 +38,8 @@ pub struct Keyspaces {
     known: RwLock<BTreeMap<KeyspaceName, Definition>>,
     /// The hash keyspaces in use by their prefix, which every native write is compared with.
     hashed: RwLock<BTreeMap<Key, Keyspace>>,
+    /// The names of the keyspaces with a size limit, as of the last report. Not saved.
+    limited: RwLock<BTreeSet<String>>,
     closed: ClosedKeyspaces,
     saved_list: SavedList,
     asking: Semaphore,
@@ -52,6 +54,7 @@ impl Keyspaces {
         let keyspaces = Keyspaces {
             known: RwLock::default(),
             hashed: RwLock::default(),
+            limited: RwLock::default(),
             closed,
             saved_list,
             asking: Semaphore::new(ASKING_MAX),
@@ -192,6 +195,21 @@ impl Keyspaces {
         known.values().filter(|known| known.keyspace.is_for_etcd()).cloned().collect()
     }
 
+    /// Replaces the names of the keyspaces with a size limit.
+    pub fn set_limited(&self, names: BTreeSet<String>) {
+        *self.limited.write().expect("nothing panics under this lock") = names;
+    }
+
+    /// Whether an estimate for the halves of this range could make a keyspace seem full. At the border of a keyspace, it would
+    /// include other keys. Within a keyspace, the sum would be wrong while only one half is corrected.
+    pub fn needs_exact_split(&self, range: &KeyRange, at: &Key) -> bool {
+        let limited = self.limited.read().expect("nothing panics under this lock");
+        let known = self.known.read().expect("nothing panics under this lock");
+        let existing = known.values().filter(|known| !known.retired).map(|known| &known.keyspace);
+        let mut inside = existing.filter(|keyspace| keyspace.reaches_into(range));
+        inside.any(|keyspace| limited.contains(&keyspace.name.to_string()) || keyspace.bounds().contains(at))
+    }
+
     /// The hash keyspace whose prefix a stored key has without being in its bucket. No read in the keyspace finds it.
     pub fn misplacing(&self, stored: &Key) -> Option<Keyspace> {
         self.hashing(stored).filter(|keyspace| keyspace.user_key(stored).is_none())
@@ -311,5 +329,19 @@ mod tests {
         let checksum = crc32c::crc32c(bytes).to_be_bytes();
         let bytes = [&bytes[..], &checksum].concat();
         assert_eq!(saved_list::decode(FILE, &bytes), Ok(vec![definition("ks", true)]));
+    }
+
+    #[test]
+    fn only_a_border_or_a_limit_of_a_keyspace_needs_an_exact_split() {
+        let directory = tempfile::tempdir().unwrap();
+        let keyspaces = open(directory.path());
+        let keyspace = Keyspace::new("orders".parse().unwrap(), None, Layout::Ordered).unwrap();
+        keyspaces.update_all(vec![Definition { keyspace, retired: false }]);
+        let needs_exact = |at: &'static str| keyspaces.needs_exact_split(&KeyRange::ALL, &at.into());
+        assert_eq!(["orders/", "orders/5", "orders0"].map(needs_exact), [true, false, true]);
+
+        keyspaces.set_limited(["orders".to_owned()].into());
+        assert!(needs_exact("orders/5"));
+        assert!(!keyspaces.needs_exact_split(&KeyRange::of_prefix(b"z"), &"z5".into()));
     }
 }

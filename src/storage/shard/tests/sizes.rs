@@ -91,3 +91,16 @@ fn old_versions_need_no_measurement_when_the_history_before_a_split_has_ended() 
     apply(&mut run, REPLICA, Body::Writes(Vec::new()));
     assert!(reader.knows_old_versions());
 }
+
+#[test]
+fn an_estimate_reads_few_keys_and_is_exact_if_one_side_is_small() {
+    let disk = Arc::new(CountedDisk::default());
+    let run = filled(disk.clone());
+    let reader = run.node.machines[&REPLICA].reader();
+
+    for (at, keys) in [(10, 10), (11, 50), (89, 50), (90, 90)] {
+        disk.counts.engine_reads.store(0, Ordering::Relaxed);
+        assert_eq!(reader.estimate_size_below(&key(at), 10).unwrap(), Size { keys, bytes: keys * 7 });
+        assert!(disk.counts.engine_reads.load(Ordering::Relaxed) <= 24);
+    }
+}
