@@ -11,6 +11,7 @@ mod encrypted;
 mod incremental;
 mod interruptions;
 mod jobs;
+mod large_shard;
 mod loads;
 mod moments;
 mod place;

@@ -9,16 +9,16 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::future::join;
 use futures::stream;
-use futures::stream::{StreamExt, TryStreamExt};
+use futures::stream::{BoxStream, StreamExt};
 use tokio::sync::mpsc;
 
 use quorate_api::error::{Error, Result};
-use quorate_api::wire::request::ReadChanges;
+use quorate_api::wire::request::{Page, ReadChanges};
 use quorate_base::env::tasks::{in_parallel, offload};
 use quorate_base::env::throttle::SnapshotThrottle;
 use quorate_base::types::job::TaggedVersion;
@@ -30,6 +30,7 @@ use quorate_client::snapshot::{Survey, range_at, reason_ahead};
 use quorate_client::{Admin, Kv, Snapshots};
 
 use crate::backup::catalog;
+use crate::backup::dividing::{Assignment, read_ranges};
 use crate::backup::file::FileWriter;
 use crate::backup::hold::Hold;
 use crate::backup::manifest::{FileEntry, Missing, Outside};
@@ -42,7 +43,7 @@ const PAGE_WAIT: Duration = Duration::from_secs(60);
 const RAISE_WAIT: Duration = Duration::from_secs(20);
 /// Time limit for asking one node for its replica.
 const REPLICA_WAIT: Duration = Duration::from_secs(2);
-/// Ranges that are copied one after the other, at most. Each begins a file.
+/// The most ranges with which a copy begins. Each begins a file. Long ones are divided later.
 const GROUPS_MAX: usize = 64;
 /// Ranges that are copied at the same time from each node.
 const GROUPS_OF_A_NODE: usize = 2;
@@ -134,31 +135,46 @@ impl Copier {
         let starts = self.survey.shards.iter().map(|shard| &shard.shard.range.start);
         let starts = starts.chain(self.survey.silent.iter().map(|(silent, _)| &silent.start));
         let groups = groups(range, starts.cloned().collect());
-        let copies = groups.into_iter().enumerate().map(|(number, group)| {
+
+        let readers: Arc<[AtomicUsize]> = self.nodes.iter().map(|_| AtomicUsize::new(0)).collect();
+        let mut next_node = 0;
+        let copy = |assignment: Assignment| {
+            let number = least_busy(&readers, next_node);
+            next_node = number + 1;
+            readers[number].fetch_add(1, Ordering::Relaxed);
+
+            let readers = Arc::clone(&readers);
             let copier = Arc::clone(&self);
             let pages = pages.clone();
             in_parallel(async move {
-                let node = &copier.nodes[number % copier.nodes.len()];
-                Group { copier: &copier, node, pages, copied: Copied::default(), draft: None }
-                    .copy(group)
-                    .await
+                let node = &copier.nodes[number];
+                let group = Group {
+                    copier: &copier,
+                    node,
+                    assignment,
+                    pages,
+                    copied: Copied::default(),
+                    draft: None,
+                };
+                let copied = group.copy().await;
+                readers[number].fetch_sub(1, Ordering::Relaxed);
+                copied
             })
-        });
-        let copies = stream::iter(copies).buffered(self.ranges_at_once());
-        let mut all = copies
-            .try_fold(Copied::default(), async |mut all, group| {
-                all.files.extend(group.files);
-                all.missing.extend(group.missing);
-                all.outside.extend(group.outside);
-                all.in_full.extend(group.in_full);
-                all.etcd_keyspaces.extend(group.etcd_keyspaces);
-                all.has_ttls |= group.has_ttls;
-                all.has_ttl_origins |= group.has_ttl_origins;
-                all.has_tags |= group.has_tags;
-                all.unchanged.extend(group.unchanged);
-                Ok(all)
-            })
-            .await?;
+        };
+        let copies = read_ranges(groups, self.ranges_at_once(), copy).await?;
+
+        let mut all = Copied::default();
+        for group in copies {
+            all.files.extend(group.files);
+            all.missing.extend(group.missing);
+            all.outside.extend(group.outside);
+            all.in_full.extend(group.in_full);
+            all.etcd_keyspaces.extend(group.etcd_keyspaces);
+            all.has_ttls |= group.has_ttls;
+            all.has_ttl_origins |= group.has_ttl_origins;
+            all.has_tags |= group.has_tags;
+            all.unchanged.extend(group.unchanged);
+        }
         for KeyRange { start, end } in joined(std::mem::take(&mut all.unchanged)) {
             all.files.push(self.write(Draft::new(start, self.after, self.survey.at), end).await?);
         }
@@ -217,6 +233,41 @@ fn groups(range: &KeyRange, mut starts: Vec<Key>) -> Vec<KeyRange> {
     groups
 }
 
+/// The number of the node with the fewest readers. Among equal ones, the first from `next` on.
+fn least_busy(readers: &[AtomicUsize], next: usize) -> usize {
+    let numbers = (next..next + readers.len()).map(|number| number % readers.len());
+    numbers.min_by_key(|number| readers[*number].load(Ordering::Relaxed)).expect("a copy has a node")
+}
+
+/// The pages of a part at a timestamp. With an assignment, it ends early where that is divided.
+fn scan(
+    kv: Kv,
+    part: KeyRange,
+    at: Timestamp,
+    assignment: Option<Assignment>,
+) -> BoxStream<'static, Result<Page>> {
+    let pages = stream::unfold(Some(part), move |unread: Option<KeyRange>| {
+        let kv = kv.clone();
+        let assignment = assignment.clone();
+        async move {
+            let mut options = ScanOptions::of(unread?);
+            // Any replica returns the same at this timestamp.
+            options.options = ReadOptions { read: ReadKind::Follower, deadline: Some(PAGE_WAIT) };
+            let page = kv.scan_at(options, at).next().await?;
+
+            let mut unread =
+                page.as_ref().ok().and_then(|page| page.rest.clone()).filter(|rest| !rest.is_empty());
+            if let Some(assignment) = &assignment
+                && let Some(rest) = &mut unread
+            {
+                assignment.maybe_divide(&kv, rest).await;
+            }
+            Some((page, unread))
+        }
+    });
+    pages.boxed()
+}
+
 /// Joins each range with the next one, if that begins at its end.
 fn joined(ranges: Vec<KeyRange>) -> Vec<KeyRange> {
     let mut joined: Vec<KeyRange> = Vec::new();
@@ -229,10 +280,11 @@ fn joined(ranges: Vec<KeyRange>) -> Vec<KeyRange> {
     joined
 }
 
-/// Copies consecutive shards.
+/// Copies consecutive shards, or a part of one.
 struct Group<'a> {
     copier: &'a Copier,
     node: &'a Node,
+    assignment: Assignment,
     pages: mpsc::Sender<PageRead>,
     copied: Copied,
     draft: Option<Draft>,
@@ -260,22 +312,32 @@ impl Draft {
 }
 
 impl Group<'_> {
-    async fn copy(mut self, range: KeyRange) -> Result<Copied> {
-        let end = range.end.clone();
-        let mut rest = Some(range);
+    async fn copy(mut self) -> Result<Copied> {
+        // That shard has reached the timestamp of the backup, so the rest of it needs no majority.
+        let at = Some(self.copier.survey.at);
+        let mut inherited = self.assignment.inherited().map(|range| Source { range, at, problem: None });
+
+        let mut rest = Some(self.assignment.range());
         while let Some(next) = rest {
-            let source = self.source(&next.start).await;
+            let source = match inherited.take() {
+                Some(source) => source,
+                None => self.source(&next.start).await,
+            };
             let part = KeyRange { start: next.start.clone(), end: source.range.intersect(&next).end };
-            rest = part.end.clone().and_then(|end| next.split_at(end)).map(|(_, rest)| rest);
             self.list_problem(&part, &source);
             match source.at {
-                None => self.upload(Some(part.start)).await?,
-                Some(at) if self.copier.after == Timestamp::ZERO || source.problem.is_some() => {
-                    self.read(part, at).await?;
+                None => self.upload(Some(part.start.clone())).await?,
+                // Not divided, since another reader could choose another timestamp.
+                Some(at) if source.problem.is_some() => self.read(part.clone(), at, None).await?,
+                Some(at) if self.copier.after == Timestamp::ZERO => {
+                    self.read(part.clone(), at, Some(self.assignment.clone())).await?;
                 }
-                Some(at) => self.read_changes(part, at).await?,
+                Some(at) => self.read_changes(part.clone(), at).await?,
             }
+            rest = self.assignment.behind(&part);
         }
+
+        let end = self.assignment.range().end;
         self.upload(end).await?;
         Ok(self.copied)
     }
@@ -329,12 +391,9 @@ impl Group<'_> {
         Source { range, at, problem: Some((error.to_string(), true)) }
     }
 
-    async fn read(&mut self, part: KeyRange, at: Timestamp) -> Result<()> {
+    async fn read(&mut self, part: KeyRange, at: Timestamp, dividing: Option<Assignment>) -> Result<()> {
         self.begin(&part.start, Timestamp::ZERO, at).await?;
-        let mut options = ScanOptions::of(part);
-        // Any replica returns the same at this timestamp.
-        options.options = ReadOptions { read: ReadKind::Follower, deadline: Some(PAGE_WAIT) };
-        let scan = self.node.kv.scan_at(options, at);
+        let scan = scan(self.node.kv.for_one_cluster(), part, at, dividing);
         let consume = |mut pages: Pages| async move {
             while let Some(versions) = pages.next().await {
                 self.add(versions.into_iter().map(TaggedVersion::from).collect()).await?;
@@ -359,14 +418,17 @@ impl Group<'_> {
                         rest.start = after_key(&rest.start);
                     }
                     if !rest.is_empty() {
-                        self.copied.in_full.push((rest.clone(), reason));
-                        self.read(rest, at).await?;
+                        self.read(rest.clone(), at, Some(self.assignment.clone())).await?;
+                        self.copied.in_full.push((rest.intersect(&self.assignment.range()), reason));
                     }
                     return Ok(());
                 }
                 Err(error) => return Err(error),
             };
             self.add(tagged.take_versions()).await?;
+            if let Some(rest) = &mut tagged.page.rest {
+                self.assignment.maybe_divide(&self.node.kv, rest).await;
+            }
             let below = tagged.page.rest_below;
             next = tagged.page.rest.map(|range| ReadChanges { range, after, up_to: at, below });
         }

@@ -29,6 +29,7 @@ pub mod users;
 pub mod hold;
 pub mod beginning;
 pub mod ranges;
+pub mod dividing;
 mod read_ahead;
 pub mod copier;
 pub mod chain;

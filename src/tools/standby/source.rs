@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::TryStreamExt;
 use tokio::sync::{Semaphore, mpsc};
 
 use quorate_api::error::{Error, Result};
@@ -23,10 +23,11 @@ use quorate_client::kv::{ReadOptions, ScanOptions};
 use quorate_client::snapshot::Survey;
 use quorate_client::{Admin, Kv, Sender, Snapshots};
 
+use crate::backup::dividing::{Assignment, read_ranges};
 use crate::backup::hold::Hold;
 use crate::standby::target;
 
-/// Shards that are read at the same time. Each takes some round trips to another region.
+/// Shards or parts of one that are read at the same time. Each takes some round trips to another region.
 const SHARDS_AT_ONCE: usize = 64;
 /// Pages at once and the time for each, on ever slower links. With pages of 1 MiB, these need 17, 1.7 and 0.14 Mbit/s.
 const SLOW_PACES: [(usize, Duration); 3] =
@@ -41,7 +42,7 @@ pub enum Found {
     /// Versions of keys that have changed, deletions too. The newest version of a key comes first.
     Changes(Vec<KeyVersion>),
     /// All keys of a range whose changes are not known. They can be newer than the round. The last field is the range
-    /// that the following pages of the shard cover.
+    /// that the following pages cover, unless another reader gets a part of it.
     All(KeyRange, Vec<KeyVersion>, Option<KeyRange>),
 }
 
@@ -150,33 +151,37 @@ impl Source {
 
     /// Sends all changes after a timestamp, up to that of the last survey.
     pub async fn read(&self, survey: &Survey, after: Timestamp, found: mpsc::Sender<Found>) -> Result<()> {
-        let parts = stream::iter(self.known.clone()).map(|part| self.read_part(part, survey, after, &found));
-        parts.buffer_unordered(SHARDS_AT_ONCE).try_collect().await
+        let read = |assignment: Assignment| self.read_part(assignment, survey, after, &found);
+        read_ranges(self.known.clone(), SHARDS_AT_ONCE, read).await.map(drop)
     }
 
     /// The part can be in several shards by now.
     async fn read_part(
         &self,
-        part: KeyRange,
+        assignment: Assignment,
         survey: &Survey,
         after: Timestamp,
         found: &mpsc::Sender<Found>,
     ) -> Result<()> {
-        let mut rest = Some(part);
+        let mut rest = Some(assignment.range());
         while let Some(next) = rest {
             let shard = self.admin.raise_timestamp(next.start.clone(), survey.at, None).await?;
-            let range = next.intersect(&shard.shard.range);
-            rest = range.end.clone().and_then(|end| next.split_at(end)).map(|(_, rest)| rest);
+            let part = next.intersect(&shard.shard.range);
             // After a jump of its clock, the changes of a shard would be missing until the other clocks have caught up.
-            let is_ahead = survey.ahead.iter().any(|ahead| ahead.shard.range.overlaps(&range));
+            let is_ahead = survey.ahead.iter().any(|ahead| ahead.shard.range.overlaps(&part));
             let up_to = if is_ahead { shard.last } else { survey.at };
+            let range = part.clone();
             let unknown = match after {
                 Timestamp::ZERO => Some(range),
-                _ => self.read_changes(ReadChanges { range, after, up_to, below: None }, found).await?,
+                _ => {
+                    self.read_changes(ReadChanges { range, after, up_to, below: None }, &assignment, found)
+                        .await?
+                }
             };
             if let Some(range) = unknown {
-                self.read_all(range, found).await?;
+                self.read_all(range, &assignment, found).await?;
             }
+            rest = assignment.behind(&part);
         }
         Ok(())
     }
@@ -185,6 +190,7 @@ impl Source {
     async fn read_changes(
         &self,
         mut wanted: ReadChanges,
+        assignment: &Assignment,
         found: &mpsc::Sender<Found>,
     ) -> Result<Option<KeyRange>> {
         while !wanted.range.is_empty() {
@@ -193,16 +199,35 @@ impl Source {
                 page => page?,
             };
             let behind_last = page.versions.last().and_then(|last| KeyRange::of_key(&last.key).end);
+            let is_awaited = is_awaited(found);
             send(found, Found::Changes(page.versions)).await?;
             let Some(rest) = page.rest else { break };
             wanted.range.start = rest.start.max(behind_last.unwrap_or_default());
+            if is_awaited {
+                assignment.maybe_divide(&self.kv, &mut wanted.range).await;
+            }
         }
         Ok(None)
     }
 
-    async fn read_all(&self, mut range: KeyRange, found: &mpsc::Sender<Found>) -> Result<()> {
-        let mut pages = self.kv.scan(ScanOptions { options: OWN_READ, ..ScanOptions::of(range.clone()) });
+    async fn read_all(
+        &self,
+        mut range: KeyRange,
+        assignment: &Assignment,
+        found: &mpsc::Sender<Found>,
+    ) -> Result<()> {
+        let kv = self.kv.for_one_cluster();
+        let options = |range: KeyRange| ScanOptions { options: OWN_READ, ..ScanOptions::of(range) };
+        let mut pages = kv.scan(options(range.clone()));
         while let Some(mut page) = self.with_permit(pages.try_next()).await? {
+            if let Some(rest) = &mut page.rest
+                && is_awaited(found)
+                && assignment.maybe_divide(&kv, rest).await
+            {
+                range.end.clone_from(&rest.end);
+                pages = kv.scan_continuing(options(rest.clone()), page.rest_snapshot.clone());
+            }
+
             let end = page.rest.as_ref().map(|rest| rest.start.clone()).or(range.end.clone());
             let read =
                 KeyRange { start: std::mem::replace(&mut range.start, end.clone().unwrap_or_default()), end };
@@ -216,6 +241,11 @@ impl Source {
         let _permit = self.pages.acquire().await.expect("the semaphore is never closed");
         page.await
     }
+}
+
+/// Whether the standby has taken all earlier pages. Otherwise its writes limit the speed, and more readers would only scatter them.
+fn is_awaited(found: &mpsc::Sender<Found>) -> bool {
+    found.capacity() == found.max_capacity()
 }
 
 async fn send(found: &mpsc::Sender<Found>, part: Found) -> Result<()> {
