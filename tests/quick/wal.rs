@@ -26,7 +26,13 @@ use quorate::wal::{Done, LogState, Options, ReplicaLog, Wal, WalError, Writer};
 const DIR: &str = "node/wal";
 
 fn small(segment_bytes: u64) -> Options {
-    Options { segment_bytes, cache_bytes: 4 * 1024, spare_segments: 1, queue_bytes: 4 * 1024 * 1024 }
+    Options {
+        segment_bytes,
+        cache_bytes: 4 * 1024,
+        spare_segments: 1,
+        queue_bytes: 4 * 1024 * 1024,
+        ..Options::default()
+    }
 }
 
 fn position(term: u64, index: u64) -> Position {
@@ -736,6 +742,24 @@ fn released_segments_are_reused() {
     let names = disk.list(Path::new(DIR)).unwrap();
     assert!(names.len() <= 9, "{names:?}");
     assert_eq!(idle.read(0..9, usize::MAX).unwrap(), entries(1, 1..4));
+}
+
+#[test]
+fn the_purge_of_a_long_log_returns_its_space_without_further_writes() {
+    let disk = CrashDisk::new();
+    let (wal, mut writer) = open(&disk).unwrap();
+    let log = new_log(&wal, &mut writer, 1);
+    append(&mut writer, &log, (1..=500).map(|index| entry(1, index, 1_000)).collect());
+    // This writer has no thread that makes spare files, so a released segment must become one.
+    answer(&mut writer, wal.release()).unwrap();
+    assert!(wal.segments() > 30 && log.size().bytes > 500_000, "{:?}", log.size());
+
+    log.purge(position(1, 499)).now_or_never().unwrap().unwrap();
+    while writer.write_batch().unwrap() {}
+
+    assert!(wal.segments() <= 8, "{} segments are in use", wal.segments());
+    assert!(log.size().entries == 1 && log.size().bytes < 1_100, "{:?}", log.size());
+    assert_eq!(log.read(0..501, usize::MAX).unwrap(), [entry(1, 500, 1_000)]);
 }
 
 #[test]

@@ -77,6 +77,7 @@ impl Storage {
             wal: wal::Options {
                 segment_bytes: options.log_segment_bytes.0,
                 spare_segments: options.log_spare_segments as usize,
+                segments_max: open_files::shares().log_segments,
                 cache_bytes: sizes.log_cache_bytes as usize,
                 ..Default::default()
             },

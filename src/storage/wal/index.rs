@@ -11,6 +11,7 @@ use bytes::Bytes;
 use quorate_base::types::Position;
 use quorate_base::types::log::{LogEntry, Vote};
 
+use crate::wal::LogSize;
 use crate::wal::record::{Record, entry_bytes};
 
 /// Location of a record.
@@ -83,6 +84,8 @@ pub(super) struct Index {
     /// Always after the last entry.
     lost: Option<(Position, Location)>,
     entries: BTreeMap<u64, Slot>,
+    /// The sum of their lengths.
+    bytes: u64,
 }
 
 impl Index {
@@ -119,6 +122,10 @@ impl Index {
         self.entries.keys().next().copied()
     }
 
+    pub(super) fn size(&self) -> LogSize {
+        LogSize { entries: self.entries.len() as u64, bytes: self.bytes }
+    }
+
     pub(super) fn slot(&self, index: u64) -> Option<Slot> {
         self.entries.get(&index).copied()
     }
@@ -133,6 +140,12 @@ impl Index {
     /// The last entry that can be purged if the newest entries are kept, up to these limits; 0 if there is
     /// none.
     pub(super) fn purgeable(&self, entries_kept: u64, bytes_kept: u64) -> u64 {
+        // The log of an absent follower is long, and appends wait while it is counted.
+        let size = self.size();
+        if size.entries <= entries_kept && size.bytes <= bytes_kept {
+            return 0;
+        }
+
         let (mut entries, mut bytes) = (0, 0);
         let surplus = self.entries.iter().rev().find(|(_, slot)| {
             entries += 1;
@@ -231,10 +244,16 @@ impl Index {
             let bytes = u32::try_from(entry_bytes(entry)).expect("an entry fits in a segment");
             let slot = Slot { location, term: entry.position.term, bytes };
             live.add(location.segment, bytes);
+            self.bytes += u64::from(bytes);
             if let Some(old) = self.entries.insert(index, slot) {
-                live.take(old.location.segment, old.bytes);
+                self.uncount(old, live);
             }
         }
+    }
+
+    fn uncount(&mut self, slot: Slot, live: &mut Live) {
+        live.take(slot.location.segment, slot.bytes);
+        self.bytes -= u64::from(slot.bytes);
     }
 
     /// Removes the entries that these entries replace, and all later ones.
@@ -246,7 +265,7 @@ impl Index {
 
     fn remove_from(&mut self, first: u64, live: &mut Live) {
         for slot in self.entries.split_off(&first).into_values() {
-            live.take(slot.location.segment, slot.bytes);
+            self.uncount(slot, live);
         }
     }
 
@@ -264,7 +283,7 @@ impl Index {
         }
         let kept = self.entries.split_off(&upto.index.saturating_add(1));
         for slot in std::mem::replace(&mut self.entries, kept).into_values() {
-            live.take(slot.location.segment, slot.bytes);
+            self.uncount(slot, live);
         }
     }
 

@@ -63,7 +63,7 @@ use crate::wal::record::{ENTRIES_BYTES, ENTRY_BYTES, Record, WRITE_START_BYTES};
 use crate::wal::replica::Replica;
 use crate::wal::segment::{END_BYTES, HEADER_BYTES, SpareCount};
 
-pub use replica::{LogState, ReplicaLog};
+pub use replica::{LogSize, LogState, ReplicaLog};
 pub use writer::{Writer, WriterHandle};
 
 /// Options of the log.
@@ -76,6 +76,8 @@ pub struct Options {
     pub cache_bytes: usize,
     /// Number of spare segments. Further ones are deleted.
     pub spare_segments: usize,
+    /// Number of segments that may be open. Not enforced: see [`Options::live_bytes_max`].
+    pub segments_max: usize,
     /// Payload bytes that can wait to be written. Full: appends wait.
     pub queue_bytes: u32,
 }
@@ -86,8 +88,16 @@ impl Default for Options {
             segment_bytes: 32 * 1024 * 1024,
             cache_bytes: 64 * 1024 * 1024,
             spare_segments: 2,
+            segments_max: 256,
             queue_bytes: 32 * 1024 * 1024,
         }
+    }
+}
+
+impl Options {
+    /// The bytes of entries that the replicas can keep together within `segments_max`. Up to half of the log can be obsolete.
+    pub fn live_bytes_max(&self) -> u64 {
+        (self.segments_max as u64).saturating_sub(SLACK_SEGMENTS).saturating_mul(self.segment_bytes / 2)
     }
 }
 
@@ -98,6 +108,10 @@ pub const SEGMENT_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 
 /// Most waiting writes of all replicas. Full: the caller waits.
 const WRITES_WAITING_MAX: usize = 4_096;
+/// Copying starts when the log is larger than twice its live data plus this number of segments.
+const SLACK_SEGMENTS: u64 = 4;
+/// The space of so many segments is returned at once. That of fewer waits until further writes have filled a segment.
+const LONG_LOG_SEGMENTS: u64 = 8;
 
 /// Called when a write is durable or has failed. It runs on the writer's thread, so it must be short and must
 /// not block.

@@ -23,7 +23,9 @@ use quorate_base::types::{Position, ReplicaId};
 use crate::wal::index::{Index, Location};
 use crate::wal::record::Record;
 use crate::wal::segment::segment_path;
-use crate::wal::{Completion, Done, LoggedReplica, QueuePermit, Shared, Work, WriterQueue, closed_error};
+use crate::wal::{
+    Completion, Done, LONG_LOG_SEGMENTS, LoggedReplica, QueuePermit, Shared, Work, WriterQueue, closed_error,
+};
 
 /// State of a replica's log after all requested changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -33,6 +35,13 @@ pub struct LogState {
     /// Position of the last entry, or the purge position if there is none.
     pub last: Option<Position>,
     pub vote: Option<Vote>,
+}
+
+/// An amount of log entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct LogSize {
+    pub entries: u64,
+    pub bytes: u64,
 }
 
 pub(super) struct Replica {
@@ -359,18 +368,30 @@ impl ReplicaLog {
     }
 
     /// Removes all entries up to `upto` (log compaction). If `upto` is after the last entry, the log is empty
-    /// and continues there. The purge is written with the next write; a power cut before that restores the
-    /// entries. Purging again has no effect.
+    /// and continues there. Unless the log is long, the purge is written with the next write; a power cut before that
+    /// restores the entries. Purging again has no effect.
     pub async fn purge(&self, upto: Position) -> io::Result<()> {
         let permit = self.queue.reserve(0).await?;
         if self.state().purged.is_some_and(|purged| purged.index >= upto.index) {
             return Ok(());
         }
+        let is_long = self.size().bytes >= LONG_LOG_SEGMENTS * self.queue.shared.options.segment_bytes;
         self.submit(permit, Completion::ignored(), |state| {
             state.purge(upto);
             let upto = state.now.purged.unwrap_or(upto);
             Ok(Work::Record(Record::Purge(upto)))
-        })
+        })?;
+
+        if is_long {
+            let permit = self.queue.reserve(0).await?;
+            self.replica.submit(permit, Completion::ignored(), |_| Ok(Work::Fence))?;
+        }
+        Ok(())
+    }
+
+    /// The synced entries.
+    pub fn size(&self) -> LogSize {
+        self.replica.with_logged(Index::size)
     }
 
     /// The last entry that can be purged if the newest entries are kept, up to these limits; 0 if there is

@@ -29,8 +29,10 @@ use crate::wal::record::{Record, WRITE_START_BYTES, entry_bytes};
 use crate::wal::replica::Replica;
 use crate::wal::segment::{END_BYTES, HEADER_BYTES, Header, Spares, segment_path};
 use crate::wal::writer::batch::{ActiveSegment, WriteBatch, add_entries};
-use crate::wal::writer::copying::{CopyProgress, SLACK_SEGMENTS};
-use crate::wal::{Completion, Queued, Shared, Wal, WalError, Work, closed_error, failed};
+use crate::wal::writer::copying::CopyProgress;
+use crate::wal::{
+    Completion, LONG_LOG_SEGMENTS, Queued, SLACK_SEGMENTS, Shared, Wal, WalError, Work, closed_error, failed,
+};
 
 /// Purges normally wait to share the sync of another write. More than this many get a sync of their own.
 const DELAYED_PURGES_MAX: usize = 256;
@@ -302,7 +304,10 @@ impl Writer {
 
         self.evict();
         self.maybe_stop_copying();
-        self.maybe_release()
+        self.maybe_release()?;
+        // No further write may follow the purge of a long log.
+        self.maybe_start_copying();
+        Ok(())
     }
 
     fn complete(&mut self, queued: Queued) -> Result<(), WalError> {
@@ -365,7 +370,11 @@ impl Writer {
         // Only the header of a new segment can declare a segment obsolete.
         let oldest = self.live.oldest().unwrap_or(self.segment.sequence);
         let is_due = |release: &Release| release.segment < oldest;
-        if self.releases.iter().any(is_due) {
+        // Without a spare file, the new segment might not fit on the disk.
+        let frees_much = oldest >= self.shared.first_segment() + LONG_LOG_SEGMENTS
+            && !self.shared.spares.is_zero()
+            && !self.ended;
+        if frees_much || self.releases.iter().any(is_due) {
             self.next_segment()?;
         }
 

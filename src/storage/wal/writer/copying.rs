@@ -5,18 +5,16 @@ use std::io;
 use quorate_base::types::ReplicaId;
 use quorate_base::types::log::LogEntry;
 
-use crate::wal::WalError;
 use crate::wal::index::{Location, Slot};
 use crate::wal::record::{ENTRIES_BYTES, Record};
 use crate::wal::replica::Replica;
 use crate::wal::segment::segment_path;
 use crate::wal::writer::Writer;
 use crate::wal::writer::batch::{RECORD_BYTES, WriteBatch};
+use crate::wal::{SLACK_SEGMENTS, WalError};
 
 /// Most bytes that one batch copies forward, to limit the delay of other writes.
 const COPY_BYTES: usize = 1024 * 1024;
-/// Copying starts when the log is larger than twice its live data plus this number of segments.
-pub(super) const SLACK_SEGMENTS: u64 = 4;
 
 /// Progress of copying live data out of a segment.
 pub(super) struct CopyProgress {
