@@ -825,6 +825,7 @@ fn append(number: u64) -> AppendRequest {
             entry(12, Payload::Membership(Bytes::from_static(b"three"))),
         ],
         committed: position(number),
+        purged_index: 3,
     }
 }
 

@@ -6727,6 +6727,9 @@ pub struct Entries {
     /// Position of the last committed entry that the leader knows.
     #[prost(message, optional, tag = "4")]
     pub committed: ::core::option::Option<Position>,
+    /// The leader keeps the entries after this one for replicas that lag, and so should the receiver. 0: unknown.
+    #[prost(uint64, tag = "5")]
+    pub purged_index: u64,
 }
 /// The result of an append.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

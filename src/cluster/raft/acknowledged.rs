@@ -48,6 +48,12 @@ impl Acknowledged {
     /// A heartbeat that the follower rejects only if it has lost entries. `None` if it has acknowledged none in this term.
     pub(super) fn heartbeat(&self, leader: Vote) -> Option<AppendRequest> {
         let (_, position) = self.0.locked().filter(|(term, _)| *term == leader.term)?;
-        Some(AppendRequest { vote: leader, previous: Some(position), entries: Vec::new(), committed: None })
+        Some(AppendRequest {
+            vote: leader,
+            previous: Some(position),
+            entries: Vec::new(),
+            committed: None,
+            purged_index: 0,
+        })
     }
 }

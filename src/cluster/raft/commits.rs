@@ -141,6 +141,7 @@ mod tests {
             previous: Some(at(last)),
             entries: (last + 1..=last + entries).map(entry).collect(),
             committed: Some(at(committed)),
+            purged_index: 0,
         }
     }
 

@@ -7,6 +7,7 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, timeout};
 
 use quorate_storage::machine::Applied;
+use quorate_storage::wal::LogSize;
 
 use crate::raft::config::Metrics;
 use crate::raft::held_log::{Compaction, SnapshotLimits};
@@ -17,6 +18,11 @@ use crate::raft::{Group, LogShare};
 const RECORDED_WITHIN: Duration = Duration::from_millis(100);
 
 impl Group {
+    /// What this replica has in its log.
+    pub fn log_size(&self) -> LogSize {
+        self.inner.store.log().size()
+    }
+
     /// Records the position that an engine flush covers, and lets openraft purge the log up to it. `applied`
     /// must have been read before the flush began. Cheap for an idle group.
     pub async fn checkpointed(&self, applied: Applied, share: LogShare) {
@@ -25,7 +31,7 @@ impl Group {
         };
         self.inner.hosted.checkpointed(applied);
 
-        let ((entries_kept, bytes_kept), _) = share.limits(self.inner.kept);
+        let (entries_kept, bytes_kept) = share.usual_limits(self.inner.kept);
         let spare = self.inner.store.log().purgeable(entries_kept, bytes_kept).min(position.index);
         let recorded = self.record_checkpoint(position.index, spare).await;
         self.compact(spare.min(recorded), share).await;
@@ -51,21 +57,25 @@ impl Group {
     /// Purges the log up to `spare`, except what other replicas still need.
     async fn compact(&self, mut spare: u64, share: LogShare) {
         let log = self.inner.store.log();
+        let held_log = &self.inner.network.held_log;
+        let purged = log.state().purged.map_or(0, |purged| purged.index);
         let matched = self.matched_indexes();
+
         let mut due_at_voters = 0;
-        if let Some(&lowest) = matched.first().filter(|lowest| **lowest < spare) {
-            let (_, (entries_kept, bytes_kept)) = share.limits(self.inner.kept);
-            spare = log.purgeable(entries_kept, bytes_kept).clamp(lowest, spare);
+        if matched.first().is_some_and(|lowest| *lowest < spare) {
             due_at_voters = log.purgeable(u64::MAX, share.slow_replica_bytes_max(self.inner.kept));
+        }
+        if let Some(unneeded) = self.last_unneeded(&matched, purged).filter(|unneeded| *unneeded < spare) {
+            let (entries_kept, bytes_kept) = share.lagging_limits(self.inner.kept);
+            spare = log.purgeable(entries_kept, bytes_kept).clamp(unneeded, spare);
         }
 
         let upto = spare.min(self.purgeable_beside_snapshots(share).unwrap_or(u64::MAX));
-        let purged = log.state().purged.map_or(0, |purged| purged.index);
+        held_log.record_purged(upto.max(purged));
         if upto <= purged {
             return;
         }
 
-        let held_log = &self.inner.network.held_log;
         for index in held_log.compaction_steps(purged, &matched, upto) {
             let _ = self.inner.raft().trigger().purge_log(index).await;
         }
@@ -75,6 +85,20 @@ impl Group {
             last: log.state().last.map_or(0, |last| last.index),
             is_stalled: self.is_stalled(),
         });
+    }
+
+    /// The last entry that no replica needs to catch up; `None` if none can use this log.
+    fn last_unneeded(&self, matched: &BTreeSet<u64>, purged: u64) -> Option<u64> {
+        if self.replica().is_read_replica() {
+            return None;
+        }
+        // A follower may become the leader before an absent replica returns.
+        if matched.is_empty() {
+            return Some(self.inner.network.held_log.purged_at_leader());
+        }
+
+        // A replica that lacks purged entries needs a snapshot anyway. One at 0 has not answered this leader yet.
+        matched.iter().copied().find(|matched| *matched == 0 || *matched >= purged)
     }
 
     /// The last entry that no outgoing snapshot needs; `None` when there is no limit. Cancels the snapshots whose log

@@ -66,12 +66,16 @@ pub(super) fn to_raft_append(
     })
 }
 
-pub(super) fn to_append(request: openraft::raft::AppendEntriesRequest<TypeConfig>) -> AppendRequest {
+pub(super) fn to_append(
+    request: openraft::raft::AppendEntriesRequest<TypeConfig>,
+    purged_index: u64,
+) -> AppendRequest {
     AppendRequest {
         vote: to_vote(&request.vote),
         previous: request.prev_log_id.as_ref().map(to_position),
         entries: request.entries.into_iter().map(to_log_entry).collect(),
         committed: request.leader_commit.as_ref().map(to_position),
+        purged_index,
     }
 }
 

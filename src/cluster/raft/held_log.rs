@@ -7,6 +7,7 @@
 //! waits for a majority.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -43,6 +44,10 @@ pub(super) struct HeldLog {
     compactions: watch::Sender<Compaction>,
     /// The last entry of the compaction that openraft was last asked for.
     requested_upto: Mutex<u64>,
+    /// The last entry that this replica no longer keeps. As a leader, it tells its followers.
+    purged: AtomicU64,
+    /// What its leader has last told it; 0 until then.
+    purged_at_leader: AtomicU64,
 }
 
 /// Keeps the entries after `index` for the receiver of a snapshot.
@@ -228,6 +233,22 @@ impl HeldLog {
 
         *requested_upto = steps[steps.len() - 1];
         steps
+    }
+
+    pub(super) fn record_purged(&self, index: u64) {
+        self.purged.store(index, Ordering::Relaxed);
+    }
+
+    pub(super) fn purged(&self) -> u64 {
+        self.purged.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn record_purged_at_leader(&self, index: u64) {
+        self.purged_at_leader.store(index, Ordering::Relaxed);
+    }
+
+    pub(super) fn purged_at_leader(&self) -> u64 {
+        self.purged_at_leader.load(Ordering::Relaxed)
     }
 
     pub(super) fn record_compaction(&self, compaction: Compaction) {

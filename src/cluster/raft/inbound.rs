@@ -71,6 +71,7 @@ impl Group {
     pub async fn append(&self, request: AppendRequest) -> Result<AppendResponse> {
         self.check_applied_entries(&request).await;
 
+        self.inner.network.held_log.record_purged_at_leader(request.purged_index);
         let term = request.vote.term;
         let rpc = convert::to_raft_append(self.limit_commit(request))
             .map_err(|error| Error::Internal(error.to_string()))?;
@@ -103,6 +104,7 @@ impl Group {
             let group = group.clone();
             async move {
                 group.check_applied_entries(&request).await;
+                group.inner.network.held_log.record_purged_at_leader(request.purged_index);
                 group.limit_commit(request)
             }
         });

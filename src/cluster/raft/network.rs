@@ -308,7 +308,8 @@ impl RaftNetworkV2<TypeConfig> for Sender {
 
         let service = Arc::clone(&self.service);
         let route = self.route;
-        let requests = input.map(convert::to_append);
+        let held_log = Arc::clone(&self.held_log);
+        let requests = input.map(move |rpc| convert::to_append(rpc, held_log.purged()));
         let mut requests = join_commits(requests, Arc::clone(&self.follower_readers)).boxed();
 
         // After an error openraft waits before it creates a request, but not before it opens a stream. So
@@ -418,7 +419,7 @@ async fn send_heartbeat(
     rpc: AppendEntriesRequest<TypeConfig>,
     option: RPCOption,
 ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
-    let append = RaftRequest::append(convert::to_append(rpc));
+    let append = RaftRequest::append(convert::to_append(rpc, sender.held_log.purged()));
     Ok(convert::to_append_result(sender.ask(append, &option).await?))
 }
 

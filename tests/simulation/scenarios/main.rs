@@ -4,6 +4,7 @@
 
 use quorate_simulation as simulation;
 
+mod absence;
 mod beginning;
 mod borders;
 mod calm;

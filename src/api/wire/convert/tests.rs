@@ -196,6 +196,7 @@ fn append() -> impl Strategy<Value = AppendRequest> {
             .map(|(index, (term, payload))| LogEntry { position: Position { term, index }, payload })
             .collect(),
         committed,
+        purged_index: first / 2,
     })
 }
 

@@ -582,7 +582,7 @@ mod tests {
         let vote = Vote { term: 1, replica: route.from, committed: true };
         let payload = Payload::Command(vec![0; 16 << 20].into());
         let entries = vec![LogEntry { position: Position::default(), payload }];
-        let request = AppendRequest { vote, previous: None, entries, committed: None };
+        let request = AppendRequest { vote, previous: None, entries, committed: None, purged_index: 0 };
         outbox.push(frame(9, Body::Request(transport::append_out(request.clone())))).unwrap();
         read.try_send(request).unwrap();
         assert!(appends.next().now_or_never().is_none());

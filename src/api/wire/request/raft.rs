@@ -94,6 +94,8 @@ pub struct AppendRequest {
     pub entries: Vec<LogEntry>,
     /// Position of the last committed entry that the leader knows.
     pub committed: Option<Position>,
+    /// The leader keeps the entries after this one for replicas that lag, and so should the receiver. 0: unknown.
+    pub purged_index: u64,
 }
 
 /// The response to an [`AppendRequest`].

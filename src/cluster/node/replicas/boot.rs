@@ -340,6 +340,7 @@ impl Boot {
             slots: Arc::clone(slots),
             checkpoints: checkpoints.clone(),
             interval: self.checkpoint_interval,
+            segments_bytes: self.wal.live_bytes_max(),
         };
         tasks.spawn("checkpoint", |stop| checkpointer.run(missing_children, stop));
         if engine.defers_work() {

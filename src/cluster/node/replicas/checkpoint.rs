@@ -53,7 +53,7 @@ impl Checkpoints {
         (Checkpoints { waiters, last, spare_disk_bytes: watch::Sender::new(None) }, waiting)
     }
 
-    /// Records the free disk space above the reserve. It limits the log that is kept for snapshots.
+    /// Records the free disk space above the reserve. It limits the log that is kept for other replicas.
     pub fn set_spare_disk_bytes(&self, bytes: u64) {
         self.spare_disk_bytes.send_replace(Some(bytes));
     }
@@ -91,6 +91,8 @@ pub struct Checkpointer {
     pub checkpoints: Checkpoints,
     /// Time between two checkpoints without a request.
     pub interval: Duration,
+    /// The bytes of entries that fit into the node's share of log segments.
+    pub segments_bytes: u64,
 }
 
 impl Checkpointer {
@@ -125,11 +127,11 @@ impl Checkpointer {
         }
         metrics::checkpoint_done(began.elapsed());
         self.checkpoints.last.send_replace(Instant::now());
-        let groups = covered.len();
+        let logs: Vec<_> = covered.iter().map(|(group, _)| group.log_size()).collect();
         let spare_disk_bytes = *self.checkpoints.spare_disk_bytes.borrow();
+        let of_node = LogShare::of_node(&logs, self.segments_bytes, spare_disk_bytes);
         let notify = |(group, applied): (Group, Applied)| async move {
-            let share =
-                LogShare { groups, shard_bytes: self.registry.bytes_of(group.id()), spare_disk_bytes };
+            let share = LogShare { shard_bytes: self.registry.bytes_of(group.id()), ..of_node };
             if timeout(NOTIFY_MAX, group.checkpointed(applied, share)).await.is_err() {
                 debug!(group = %group.id(), "group busy; it gets the position of the next checkpoint");
             }
@@ -291,6 +293,7 @@ mod tests {
             slots: Arc::clone(&opener.stores.slots),
             checkpoints: Checkpoints::new().0,
             interval: Duration::from_secs(3_600),
+            segments_bytes: u64::MAX,
         };
         let covered = checkpointer.flush().await.unwrap();
         let covered: Vec<Applied> = covered.into_iter().map(|(_, applied)| applied).collect();

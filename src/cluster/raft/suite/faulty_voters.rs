@@ -172,6 +172,7 @@ async fn a_leadership_transfer_is_repeated_until_another_replica_leads() {
         previous: Some(Position { term: 1, index: 1 }),
         entries: Vec::new(),
         committed: None,
+        purged_index: 0,
     };
     group.append(heartbeat).await.unwrap();
     let mut leadership = group.leadership();
@@ -255,6 +256,7 @@ async fn a_write_discarded_by_the_next_leader_has_an_unknown_outcome() {
         previous: Some(Position { term: 1, index: 1 }),
         entries: vec![LogEntry { position: first, payload: Payload::Blank }],
         committed: None,
+        purged_index: 0,
     };
     let taken = group.append(append).await.unwrap();
     assert_eq!(taken, AppendResponse::Matched(Some(first)));
@@ -294,6 +296,7 @@ fn empty(committed: Option<Position>) -> AppendEntriesRequest<TypeConfig> {
         previous: committed,
         entries: Vec::new(),
         committed,
+        purged_index: 0,
     };
     convert::to_raft_append(append).unwrap()
 }

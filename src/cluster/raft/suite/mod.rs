@@ -403,6 +403,7 @@ async fn a_replica_that_refuses_leadership_never_leads() {
         previous: Some(Position { term: 1, index: 1 }),
         entries: Vec::new(),
         committed: None,
+        purged_index: 0,
     };
     group.append(heartbeat).await.unwrap();
     let offer = BecomeLeader { vote, to: REPLICA, last: None, dry_run: false };

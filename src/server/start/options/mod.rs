@@ -279,7 +279,7 @@ options! {
         log_cache_bytes: Bytes = Bytes::mebi(64), "SIZE";
 
         /// Log entries that each group keeps behind a checkpoint, so that followers that were briefly down need no
-        /// snapshot
+        /// snapshot. A shard above 64 MiB keeps more while a replica is behind
         log_entries_kept: u64 = 10_000, "COUNT";
     }
 }

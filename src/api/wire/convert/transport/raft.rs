@@ -70,6 +70,7 @@ pub fn append_out(append: AppendRequest) -> v1::Entries {
         previous: append.previous.map(position_out),
         entries: append.entries.into_iter().map(encode_entry).collect(),
         committed: append.committed.map(position_out),
+        purged_index: append.purged_index,
     }
 }
 
@@ -85,6 +86,7 @@ pub fn append_of(append: v1::Entries) -> Result<AppendRequest> {
         previous,
         entries,
         committed: append.committed.map(position_of),
+        purged_index: append.purged_index,
     })
 }
 
