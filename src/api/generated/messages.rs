@@ -4661,6 +4661,9 @@ pub struct InspectResponse {
     /// The shards whose replica on this node is quarantined, or was so in the last hour. 0 is placement.
     #[prost(uint64, repeated, tag = "41")]
     pub rebuilt_shards: ::prost::alloc::vec::Vec<u64>,
+    /// The shards whose replica on this node needs a copy that has not fit on its disk. 0 is placement.
+    #[prost(uint64, repeated, tag = "42")]
+    pub shards_with_paused_copy: ::prost::alloc::vec::Vec<u64>,
     /// Up to 100 connected certificates that have all keys because they belong to no user.
     #[prost(message, repeated, tag = "45")]
     pub certified: ::prost::alloc::vec::Vec<CertificateNames>,

@@ -84,6 +84,8 @@ pub struct Inspection {
     pub groups_with_lost_entries: Vec<GroupId>,
     /// The groups whose replica on this node is quarantined, or was so in the last hour.
     pub rebuilt_groups: Vec<GroupId>,
+    /// The groups whose replica on this node needs a copy that has not fit on its disk.
+    pub groups_with_paused_copy: Vec<GroupId>,
 }
 
 /// The writes that have keys in the same shards. They are estimated from a sample.

@@ -21,10 +21,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_base::env::sync::Locked;
-use quorate_base::types::NodeId;
 use quorate_base::types::inspection::DiskParts;
 use quorate_base::types::node::DiskSpace;
 use quorate_base::types::report::DiskState;
+use quorate_base::types::{GroupId, NodeId};
 use quorate_cluster::node::agent::reporter::DiskUse;
 use quorate_storage::machine::membership::Membership;
 
@@ -139,6 +139,11 @@ impl Space {
     /// The same, if an overdue merge needs more than the reserve and does not fit.
     pub(crate) fn merge_needs_bytes(&self) -> Option<u64> {
         Some(self.needed_bytes()).filter(|needed| *needed > self.reserve_bytes.max(self.free_bytes()))
+    }
+
+    /// The groups whose copy has not fit and waits for more space. `now` is the time since the start of the node.
+    pub(crate) fn paused_copies(&self, now: Duration) -> Vec<GroupId> {
+        self.aborted_copies.locked().paused(now)
     }
 
     pub(crate) fn set_outlook(&self, outlook: Outlook) {

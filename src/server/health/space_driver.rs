@@ -28,7 +28,7 @@ use quorate_cluster::node::replicas::registry::Registry;
 use quorate_cluster::raft::Group;
 use quorate_storage::machine::Membership;
 
-use crate::health::copies::{FirstCopy, Need};
+use crate::health::copies::{IncomingCopy, Need};
 use crate::health::space::{Space, transfer_order};
 
 /// How often disk space is checked. Writes between two checks must fit in a quarter of the reserve.
@@ -171,8 +171,7 @@ pub(crate) fn while_disk_is_not_full(
     take(requests.boxed()).chain(end).boxed()
 }
 
-/// Passes the chunks of a snapshot while there is space. `copies.rs` has the limits for a new replica. One that has fallen behind
-/// may use the reserve: its group may need it, and its former keys are removed afterwards. `started` is the start of the node.
+/// Passes the chunks of a snapshot within the limits of `copies.rs`. `started` is the start of the node.
 pub(crate) fn while_snapshot_fits(
     space: Arc<Space>,
     group: &Group,
@@ -181,23 +180,19 @@ pub(crate) fn while_snapshot_fits(
     chunks: BoxStream<'static, Result<Bytes>>,
 ) -> Result<BoxStream<'static, Result<Bytes>>> {
     check_disk_space(&space, DiskSpace::Enough)?;
-    let is_new = group.applied().borrow().is_none();
-    let mut first_copy = is_new.then(|| FirstCopy {
+    let mut copy = IncomingCopy {
         group: group.id(),
-        need: need_of(header),
+        need: need_of(group, header),
         first_spare_bytes: space.spare_bytes(),
         received_bytes: 0,
-    });
-    if first_copy.is_some_and(|copy| !space.aborted_copies.locked().may_begin(copy, started.elapsed())) {
+    };
+    if !space.aborted_copies.locked().may_begin(copy, started.elapsed()) {
         return Err(Error::NoSpace { free_bytes: space.free_bytes() });
     }
 
     let checked = chunks.map(move |chunk| {
-        if let Some(copy) = &mut first_copy {
-            copy.received_bytes += chunk.as_ref().map_or(0, Bytes::len) as u64;
-            check_first_copy(&space, *copy, started.elapsed())?;
-        }
-        check_disk_space(&space, DiskSpace::Low)?;
+        copy.received_bytes += chunk.as_ref().map_or(0, Bytes::len) as u64;
+        check_copy(&space, copy, started.elapsed())?;
         chunk
     });
 
@@ -209,19 +204,23 @@ pub(crate) fn while_snapshot_fits(
 }
 
 /// A membership that cannot be decoded fails later, when the snapshot is installed.
-fn need_of(header: &SnapshotHeader) -> Need {
+fn need_of(group: &Group, header: &SnapshotHeader) -> Need {
+    if group.applied().borrow().is_some() {
+        return Need::Behind;
+    }
+
     let voters =
         Membership::decode(&header.membership).map(|membership| membership.voters).unwrap_or_default();
     if voters.iter().any(|set| set.contains(&header.route.to)) { Need::Voter } else { Need::Optional }
 }
 
-fn check_first_copy(space: &Space, copy: FirstCopy, now: Duration) -> Result<()> {
+fn check_copy(space: &Space, copy: IncomingCopy, now: Duration) -> Result<()> {
     let spare_bytes = space.spare_bytes();
-    if space.aborted_copies.locked().may_continue(copy, spare_bytes, now) {
+    if space.aborted_copies.locked().may_continue(copy, spare_bytes, space.disk_space(), now) {
         return Ok(());
     }
 
-    let FirstCopy { group, received_bytes, .. } = copy;
-    warn!(%group, received_bytes, spare_bytes, "too little disk space for a new replica; its copy is removed");
+    let IncomingCopy { group, received_bytes, .. } = copy;
+    warn!(%group, received_bytes, spare_bytes, "too little disk space for the copy of a shard; it is removed, and waits for more space");
     Err(Error::NoSpace { free_bytes: space.free_bytes() })
 }

@@ -67,6 +67,7 @@ async fn inspect_here(host: &Host, shard: Option<ShardId>) -> Inspection {
     inspection.refuses_puts = host.disk.space.disk_space() != DiskSpace::Enough;
     inspection.space_returns_in = host.disk.space.recovers_within();
     inspection.merge_needs_bytes = host.disk.space.merge_needs_bytes();
+    inspection.groups_with_paused_copy = host.disk.space.paused_copies(host.started.elapsed());
     inspection.expiry_overdue = *host.diagnostics.expiry_overdue.locked();
     inspection.history_held = replicas.iter().filter_map(history_held).max();
     inspection.sync_under_way = host.disk.wal.syncs().under_way;

@@ -46,6 +46,7 @@ pub fn inspection() -> Inspection {
     writes.example = keys;
     writes.borders = vec!["b".into()];
     all.writes = vec![writes];
+    all.groups_with_paused_copy = vec![ShardId(8).group()];
     all.rebuilt_groups = vec![ShardId(7).group()];
     all.groups_with_lost_entries = vec![quorate::types::GroupId::Placement, ShardId(6).group()];
     all.expiry_overdue = Some((ShardId(6), Duration::from_millis(28)));

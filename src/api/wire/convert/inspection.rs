@@ -77,6 +77,7 @@ pub fn inspection_out(inspection: Inspection) -> v1::InspectResponse {
         expiry_overdue_shard: inspection.expiry_overdue.map_or(0, |(shard, _)| shard.0),
         expiry_overdue_ms: inspection.expiry_overdue.map_or(0, |(_, time)| time.as_millis() as u64),
         merge_needs_bytes: inspection.merge_needs_bytes,
+        shards_with_paused_copy: inspection.groups_with_paused_copy.into_iter().map(group_number).collect(),
         rebuilt_shards: inspection.rebuilt_groups.into_iter().map(group_number).collect(),
         shards_with_lost_entries: inspection.groups_with_lost_entries.into_iter().map(group_number).collect(),
     }
@@ -110,6 +111,7 @@ pub fn inspection_of(message: v1::InspectResponse) -> Result<Inspection> {
     inspection.copies = message.copies.into_iter().map(decode_copy).collect();
     inspection.writes = message.writes.into_iter().map(decode_writes).collect();
     inspection.merge_needs_bytes = message.merge_needs_bytes;
+    inspection.groups_with_paused_copy = message.shards_with_paused_copy.into_iter().map(group_of).collect();
     inspection.rebuilt_groups = message.rebuilt_shards.into_iter().map(group_of).collect();
     inspection.groups_with_lost_entries =
         message.shards_with_lost_entries.into_iter().map(group_of).collect();

@@ -8,6 +8,7 @@ use quorate_base::types::node_condition::NodeCondition;
 use quorate_base::types::{NodeId, ShardId};
 
 use crate::commands::admin::busiest::listed;
+use crate::commands::admin::cluster::groups::named;
 use crate::commands::admin::inspections::condition_of;
 use crate::commands::common::render::counted;
 use crate::commands::doctor::finding::{Finding, Kind, bytes, percent, rough};
@@ -29,7 +30,29 @@ const KEYSPACE_PERCENT_MAX: u64 = 90;
 pub(super) fn findings(seen: &Observations) -> Vec<Finding> {
     let disks = seen.nodes().into_iter().filter_map(|node| disk(seen, node));
     let usage = seen.placement().into_iter().flat_map(|placement| &placement.usage);
-    disks.chain(usage.filter_map(keyspace)).collect()
+    let copies = seen.nodes().into_iter().filter_map(|node| paused_copies(seen, node));
+    disks.chain(copies).chain(usage.filter_map(keyspace)).collect()
+}
+
+fn paused_copies(seen: &Observations, node: NodeId) -> Option<Finding> {
+    let groups = &seen.last().inspections.get(&node)?.groups_with_paused_copy;
+    if groups.is_empty() {
+        return None;
+    }
+
+    Some(Finding {
+        kind: Kind::PausedCopy,
+        nodes: vec![node],
+        summary: format!(
+            "{} cannot catch up in {}, because a copy has not fit on its disk.",
+            seen.name(node),
+            named(groups.iter().map(ToString::to_string).collect())
+        ),
+        evidence: "A copy needs free space for its shard with the old versions, and up to three times that with sled."
+            .to_owned(),
+        next_step: "Stop no other node. Enlarge the disk or remove other files; the copy then begins again by itself."
+            .to_owned(),
+    })
 }
 
 fn disk(seen: &Observations, node: NodeId) -> Option<Finding> {

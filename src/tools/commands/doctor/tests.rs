@@ -577,6 +577,13 @@ fn a_disk_without_room_for_a_merge_names_the_missing_space() {
 }
 
 #[test]
+fn a_copy_that_has_not_fit_is_named() {
+    let found = output(|round, _| round.on(2).groups_with_paused_copy = vec![SHARD.group()]);
+    let summary = "1. beta cannot catch up in s1, because a copy has not fit on its disk.\n";
+    assert!(found.starts_with(summary) && found.contains("Enlarge the disk"), "{found}");
+}
+
+#[test]
 fn a_node_that_has_lost_acknowledged_entries_is_named() {
     let expected = "\
 1. beta has lost writes that it had acknowledged, as after a restore of its disk.
