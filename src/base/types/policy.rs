@@ -11,6 +11,7 @@ use std::time::Duration;
 use crate::types::duration;
 use crate::types::report::{Load, Work};
 use crate::types::rule::Rule;
+use crate::types::shard::Size;
 
 const MIB: u64 = 1024 * 1024;
 
@@ -31,6 +32,10 @@ const OPERATOR_TIME_MIN: Duration = Duration::from_secs(5);
 const GROWN_SPLIT_BYTES_MAX: u64 = 8_192 * MIB;
 /// A split reads half of its shard at least this fast, also on a busy node.
 const SPLIT_BYTES_PER_SECOND: u64 = 8 * MIB;
+/// The time that a split needs for each key, in addition to that for its bytes, as a rate.
+const SPLIT_KEYS_PER_SECOND: u64 = 100_000;
+/// The same for a copy, which also stores each key.
+const COPY_KEYS_PER_SECOND: u64 = 20_000;
 
 /// Thresholds for taking action, and limits for concurrent work.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -317,16 +322,18 @@ impl Policy {
             && load.cost(self) <= self.merge_operations_max()
     }
 
-    /// The time limit for an operator that copies this many bytes.
-    pub fn copy_time(&self, bytes: u64) -> Duration {
-        // Short records or a busy node make a copy far slower than its limit.
+    /// The time limit for an operator that copies a shard of this size.
+    pub fn copy_time(&self, size: Size) -> Duration {
+        // A busy node makes a copy far slower than its limit.
         let rate = (self.snapshot_bytes_per_second / 10).max(1);
-        self.operator_time + self.catch_up_time + Duration::from_secs(bytes / rate)
+        let copy_s = size.bytes / rate + size.keys / COPY_KEYS_PER_SECOND;
+        self.operator_time + self.catch_up_time + Duration::from_secs(copy_s)
     }
 
     /// The time limit for an operator that splits a shard of this size.
-    pub fn split_time(&self, bytes: u64) -> Duration {
-        self.operator_time + Duration::from_secs(bytes / 2 / SPLIT_BYTES_PER_SECOND)
+    pub fn split_time(&self, size: Size) -> Duration {
+        let scan_s = size.bytes / SPLIT_BYTES_PER_SECOND + size.keys / SPLIT_KEYS_PER_SECOND;
+        self.operator_time + Duration::from_secs(scan_s / 2)
     }
 
     /// Limit of bytes for two shards to be merged; `None` when merging is turned off.
@@ -465,6 +472,17 @@ mod tests {
         assert_eq!(sizes(&[], None, 3), (8_192, 64_000_000, 0));
         assert_eq!(sizes(&[("split_bytes", "536870912")], Some(24), 3), (512, 4_000_000, 0));
         assert_eq!(sizes(&[("split_keys", "500"), ("merge_bytes", "0")], Some(24), 3), (4_096, 500, 0));
+    }
+
+    #[test]
+    fn time_limits_count_keys_and_bytes() {
+        let policy = Policy::default();
+        let limits_s = |keys| {
+            let size = Size { keys, bytes: 800 * MIB };
+            [policy.split_time(size), policy.copy_time(size)].map(|time| time.as_secs())
+        };
+        assert_eq!(limits_s(100), [80, 710]);
+        assert_eq!(limits_s(16_000_000), [160, 1_510]);
     }
 
     #[test]

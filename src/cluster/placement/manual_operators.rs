@@ -31,7 +31,7 @@ pub fn move_replica(
     };
     check_target(view, policy, shard, leaving, to)?;
 
-    let expires_ms = now.wall_ms() + policy.copy_time(shard.snapshot_bytes()).as_millis() as u64;
+    let expires_ms = now.wall_ms() + shard.copy_time(policy).as_millis() as u64;
     Ok(Operator {
         shard: id,
         goal: Goal::Order,

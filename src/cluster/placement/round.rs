@@ -377,7 +377,7 @@ mod tests {
     fn an_operator_times_out() {
         let mut setup = Setup::new(600 << 20);
         assert_eq!(setup.round(0), [SPLIT]);
-        let end_s = setup.policy.split_time(600 << 20).as_secs() + 1;
+        let end_s = setup.policy.split_time(Size { keys: 9, bytes: 600 << 20 }).as_secs() + 1;
         (1..=3).for_each(|node| {
             setup.observed.record_report(
                 &Report {

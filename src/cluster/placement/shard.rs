@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_base::types::policy::Policy;
 use quorate_base::types::report::{Load, Work};
 use quorate_base::types::request_sample::RequestSample;
-use quorate_base::types::shard::{Replica, ShardDescriptor};
+use quorate_base::types::shard::{Replica, ShardDescriptor, Size};
 use quorate_base::types::{Key, NodeId, ReplicaId, ShardId};
 
 const FIRST_LEADER_REST: Duration = Duration::from_secs(10);
@@ -148,6 +148,16 @@ impl ShardView {
     pub fn has_recent_leader(&self, policy: &Policy) -> bool {
         let rest_max = if self.has_changed_leader { Duration::MAX } else { FIRST_LEADER_REST };
         self.led_for < policy.leader_rest.min(rest_max)
+    }
+
+    /// Its current keys and values.
+    pub fn size(&self) -> Size {
+        Size { keys: self.keys, bytes: self.bytes }
+    }
+
+    /// The time limit for an operator that copies it.
+    pub fn copy_time(&self, policy: &Policy) -> Duration {
+        policy.copy_time(Size { keys: self.keys, bytes: self.snapshot_bytes() })
     }
 
     /// What a new replica would receive now.

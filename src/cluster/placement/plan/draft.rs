@@ -448,8 +448,8 @@ impl<'a> Draft<'a> {
             }
         };
         let timeout = match &action {
-            Action::Add { .. } | Action::Move { .. } => self.policy.copy_time(shard.snapshot_bytes()),
-            Action::Split { .. } => self.policy.split_time(shard.bytes),
+            Action::Add { .. } | Action::Move { .. } => shard.copy_time(self.policy),
+            Action::Split { .. } => self.policy.split_time(shard.size()),
             Action::AddReadReplica { .. }
             | Action::Remove { .. }
             | Action::Transfer { .. }
