@@ -30,6 +30,8 @@ const SILENCE_MIN: Duration = Duration::from_secs(2);
 const OPERATOR_TIME_MIN: Duration = Duration::from_secs(5);
 /// The default size for a split grows up to this one, which is copied in a few minutes.
 const GROWN_SPLIT_BYTES_MAX: u64 = 8_192 * MIB;
+/// See [`Policy::raised_split_size`].
+const RAISED_SPLIT_SIZE: Size = Size { keys: 16_000_000, bytes: 4_096 * MIB };
 /// A split reads half of its shard at least this fast, also on a busy node.
 const SPLIT_BYTES_PER_SECOND: u64 = 8 * MIB;
 /// The time that a split needs for each key, in addition to that for its bytes, as a rate.
@@ -57,11 +59,15 @@ pub struct Policy {
     /// A slow node gets no leaders until it has been healthy for this long. Default 1 min.
     pub slow_recovery: Duration,
 
-    /// Size in bytes at which a shard is split. Default 512 MiB: the writes to one shard share log entries, so the same writes
-    /// to several smaller shards take more processor time. The default grows with the data: see [`Policy::for_data`].
+    /// Size in bytes at which a shard is split if `raised_split_size` does not apply to it. The sizes for merges follow from
+    /// it. Default 512 MiB, which grows with the data: see [`Policy::for_data`].
     pub split_bytes: u64,
-    /// Number of keys at which a shard is split. Default 4 million, so that a shard with short records is copied in minutes too.
+    /// The same for the number of keys. Default 4 million.
     pub split_keys: u64,
+    /// The size at which most shards are split; never below `split_bytes` and `split_keys`. The writes to one shard share log
+    /// entries, so the same writes to several smaller shards take more processor time. No setting: see
+    /// [`Policy::with_raised_split_size`].
+    pub raised_split_size: Option<Size>,
     /// Operations per second at which a shard is split. Default 2,000: a fifth of what one leader can handle. The default
     /// applies only to leaders that do not measure their processors.
     pub split_operations: u64,
@@ -147,6 +153,7 @@ impl Default for Policy {
             slow_recovery: Duration::from_secs(60),
             split_bytes: 512 * MIB,
             split_keys: 4_000_000,
+            raised_split_size: None,
             split_operations: 2_000,
             has_fixed_split_load: false,
             split_sustained: Duration::from_secs(10),
@@ -223,8 +230,8 @@ settings!(
     slow_times: "a node is slow above this multiple of the other nodes' median",
     slow_min: "minimum duration of a sync or round trip of a slow node",
     slow_recovery: "a slow node gets leaders again after being healthy for this time",
-    split_bytes: "size in bytes at which a shard is split; unless set, it grows with the data",
-    split_keys: "number of keys at which a shard is split",
+    split_bytes: "size in bytes at which a shard is split; unless set, `shard explain` has each shard's limit",
+    split_keys: "number of keys at which a shard is split; unless set, `shard explain` has each shard's limit",
     split_operations: "operations per second at which a shard is split; unless set, busy nodes decide",
     split_sustained: "how long that load must last before a split",
     split_samples_min: "minimum number of sampled keys for a split by load",
@@ -308,6 +315,26 @@ impl Policy {
                 if is_set("merge_bytes") { policy.merge_bytes_max() } else { Some(policy.split_bytes / 4) };
         }
         policy
+    }
+
+    /// Lets shards grow to at least 4 GiB and 16 million keys. A limit that is among the `settings` stays.
+    pub fn with_raised_split_size(self, settings: &BTreeMap<String, String>) -> Policy {
+        let raise = |name: &str, limit: u64, raised: u64| {
+            if settings.contains_key(name) { limit } else { limit.max(raised) }
+        };
+        let keys = raise("split_keys", self.split_keys, RAISED_SPLIT_SIZE.keys);
+        let bytes = raise("split_bytes", self.split_bytes, RAISED_SPLIT_SIZE.bytes);
+        Policy { raised_split_size: Some(Size { keys, bytes }), ..self }
+    }
+
+    /// The lowest size limit that a shard can have.
+    pub fn split_size_min(&self) -> Size {
+        Size { keys: self.split_keys, bytes: self.split_bytes }
+    }
+
+    /// The highest size limit that a shard can have.
+    pub fn split_size_max(&self) -> Size {
+        self.raised_split_size.unwrap_or(self.split_size_min())
     }
 
     /// Whether this load is above the split threshold.
@@ -472,6 +499,20 @@ mod tests {
         assert_eq!(sizes(&[], None, 3), (8_192, 64_000_000, 0));
         assert_eq!(sizes(&[("split_bytes", "536870912")], Some(24), 3), (512, 4_000_000, 0));
         assert_eq!(sizes(&[("split_keys", "500"), ("merge_bytes", "0")], Some(24), 3), (4_096, 500, 0));
+    }
+
+    #[test]
+    fn the_raised_size_lowers_no_limit_and_leaves_settings_alone() {
+        let raised = |set: &[(&str, &str)], gibs: u64| {
+            let settings = set.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect();
+            let policy = Policy::for_data(&settings, Some(gibs * 1_024 * MIB), 3);
+            let size = policy.with_raised_split_size(&settings).split_size_max();
+            (size.bytes / MIB, size.keys)
+        };
+        assert_eq!(raised(&[], 2), (4_096, 16_000_000));
+        assert_eq!(raised(&[], 999), (8_192, 64_000_000));
+        assert_eq!(raised(&[("split_bytes", "536870912")], 2), (512, 16_000_000));
+        assert_eq!(raised(&[("split_keys", "500")], 2), (4_096, 500));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use quorate_base::types::shard::Replica;
 use quorate_base::types::{NodeId, ReplicaKind, ShardId, Timestamp};
 
 use crate::placement::node::Health;
-use crate::placement::plan::Excluded;
+use crate::placement::plan::{Excluded, SizeLimit};
 use crate::placement::shard::ShardView;
 use crate::placement::view::View;
 
@@ -56,7 +56,7 @@ pub fn merge(view: &View, policy: &Policy, now: Timestamp, id: ShardId) -> Resul
     check_bound_is_removable(view, left, right)?;
     check_same_nodes(view, left, right)?;
     check_read_replicas_report(view, policy, left)?;
-    check_size(policy, left, right)?;
+    check_size(view, policy, left, right)?;
 
     let expires_ms = now.wall_ms() + policy.operator_time.as_millis() as u64;
     Ok(Operator {
@@ -212,20 +212,26 @@ fn check_read_replicas_report(view: &View, policy: &Policy, shard: &ShardView) -
 }
 
 /// Rejects a merge whose result would be split again.
-fn check_size(policy: &Policy, left: &ShardView, right: &ShardView) -> Result<(), String> {
-    let bytes = left.bytes + right.bytes;
-    let keys = left.keys + right.keys;
+fn check_size(view: &View, policy: &Policy, left: &ShardView, right: &ShardView) -> Result<(), String> {
+    let mut merged = left.clone();
+    merged.bytes += right.bytes;
+    merged.keys += right.keys;
+    merged.old_version_bytes += right.old_version_bytes;
+    merged.expiring_keys += right.expiring_keys;
+    merged.work.writes.bytes += right.work.writes.bytes;
 
-    if keys >= policy.split_keys {
+    let limit = SizeLimit::of(view, policy, &merged);
+    let cause = limit.cause();
+    if merged.keys >= limit.size.keys {
         return Err(format!(
-            "together they have {keys} keys, and shards are split at {} keys",
-            policy.split_keys
+            "together they have {} keys, and shards are split at {} keys{cause}",
+            merged.keys, limit.size.keys
         ));
     }
-    if bytes >= policy.split_bytes {
+    if merged.bytes >= limit.size.bytes {
         return Err(format!(
-            "together they have {bytes} bytes, and shards are split at {} bytes",
-            policy.split_bytes
+            "together they have {} bytes, and shards are split at {} bytes{cause}",
+            merged.bytes, limit.size.bytes
         ));
     }
     Ok(())
@@ -311,6 +317,27 @@ mod tests {
         view.shards.remove(&ShardId(2));
         let not_reported = "the right neighbour of s1 has not been reported to placement yet; retry";
         assert_eq!(error_for(&view, 1), not_reported);
+    }
+
+    #[test]
+    fn large_shards_can_be_merged_unless_the_result_would_have_the_lower_limit() {
+        let policy = Policy::default().with_raised_split_size(&Default::default());
+        let request = |expiring_keys: u64, spare_bytes: u64| {
+            let mut view = three_shards();
+            for shard in view.shards.values_mut() {
+                shard.bytes = 1 << 30;
+                shard.expiring_keys = expiring_keys;
+            }
+            let disk = DiskState { spare_bytes: Some(spare_bytes), ..DiskState::default() };
+            view.nodes.insert(NodeId(2), NodeView { id: NodeId(2), disk, ..NodeView::default() });
+            merge(&view, &policy, Timestamp::ZERO, ShardId(1)).map(|operator| operator.shard)
+        };
+
+        assert_eq!(request(500_000, 7 << 30), Ok(ShardId(1)));
+        let error = request(500_000, 5 << 30).unwrap_err();
+        assert!(error.ends_with("because n2 lacks the disk space for a copy of the shard"), "{error}");
+        let error = request(500_001, 7 << 30).unwrap_err();
+        assert!(error.ends_with("because more than 1000000 keys have a time to live"), "{error}");
     }
 
     #[test]

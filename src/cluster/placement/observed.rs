@@ -19,7 +19,7 @@ use quorate_base::types::node::{Duty, Role};
 use quorate_base::types::operator::{Action, Goal};
 use quorate_base::types::policy::Policy;
 use quorate_base::types::read_replicas::ReadReplicas;
-use quorate_base::types::report::{NodeReport, Report, ShardReport, Work};
+use quorate_base::types::report::{AFTER_0_11_FEATURE_LEVEL, NodeReport, Report, ShardReport, Work};
 use quorate_base::types::rule::{Rule, rule_of};
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{Key, KeyRange, NodeId, ShardId, Timestamp};
@@ -27,6 +27,7 @@ use quorate_base::types::{Key, KeyRange, NodeId, ShardId, Timestamp};
 use crate::placement::new_members::NewMembers;
 use crate::placement::node::{Health, NodeView, slow_nodes, wrong_clocks};
 use crate::placement::operator::pending_target;
+use crate::placement::plan::SizeLimit;
 use crate::placement::read_only;
 use crate::placement::report_history::{LEADER_REPORT_AGE_MAX, NodeHistory, ShardHistory};
 use crate::placement::shard::ShardView;
@@ -93,6 +94,7 @@ impl ObservedState {
             if !is_late {
                 history.has_changed_leader |=
                     history.report.as_ref().is_some_and(|(known, _)| known.leader != led.leader);
+                history.record_expiring_keys(led, &report.usage);
                 history.report = Some((led.clone(), now));
                 history.counted_bytes =
                     report.counted_bytes.get(&led.shard).copied().or(history.counted_bytes);
@@ -151,7 +153,15 @@ impl ObservedState {
         let bytes = state.shards().map(|shard| Some(self.last_report(shard.id)?.size.bytes)).sum();
         let nodes = state.members().map(|member| state.node(member.id));
         let nodes = nodes.filter(|node| node.duty != Duty::Leave && node.role != Role::Placement);
-        Policy::for_data(state.settings(), bytes, nodes.count())
+        let policy = Policy::for_data(state.settings(), bytes, nodes.count());
+
+        // A node of 0.11.0 would split large shards when it leads placement. A node that has not reported does not count
+        // as such a node: otherwise each election while a node is down would split them.
+        let mut reports = state.members().filter_map(|member| self.node(member.id));
+        if reports.any(|report| report.feature_level < AFTER_0_11_FEATURE_LEVEL) {
+            return policy;
+        }
+        policy.with_raised_split_size(state.settings())
     }
 
     /// Whether all nodes that can report have done so or have had enough time.
@@ -183,7 +193,7 @@ impl ObservedState {
         let shards = state.shards();
         let operators = state.operators();
         let read_replicas = state.read_replicas();
-        View {
+        let mut view = View {
             shards: shards.map(|shard| (shard.id, self.shard_view(shard, now))).collect(),
             placement: self.placement.as_ref().map(|placement| self.shard_view(placement, now)),
             placement_rule: placement_rule(&nodes, state.rules(), &read_replicas, policy),
@@ -196,7 +206,9 @@ impl ObservedState {
                 .collect(),
             operators: operators.map(|(operator, _)| (operator.shard, operator.clone())).collect(),
             nodes,
-        }
+        };
+        self.remember_lack_of_room(&mut view, policy, now);
+        view
     }
 
     /// Removes shards and nodes that no longer exist, and measures how long values of the others have lasted.
@@ -274,6 +286,18 @@ impl ObservedState {
         }
     }
 
+    fn remember_lack_of_room(&mut self, view: &mut View, policy: &Policy, now: Duration) {
+        for (id, history) in &mut self.shards {
+            let lacks_room =
+                view.shards.get(id).is_some_and(|shard| SizeLimit::lacks_room(view, policy, shard));
+            if !lacks_room {
+                history.lacks_room_since = None;
+            } else if let Some(shard) = view.shards.get_mut(id) {
+                shard.lacks_room_for = now.saturating_sub(*history.lacks_room_since.get_or_insert(now));
+            }
+        }
+    }
+
     /// The state of one shard at this moment.
     pub fn shard_view(&self, descriptor: &ShardDescriptor, now: Duration) -> ShardView {
         let mut shard = ShardView::new(descriptor.clone());
@@ -295,6 +319,7 @@ impl ObservedState {
             shard.bytes = report.size.bytes;
             shard.old_version_bytes = history.old_version_bytes;
             shard.keys = report.size.keys;
+            shard.expiring_keys = history.expiring_keys;
             shard.load = report.load;
             shard.work =
                 history.work.map_or(Work { reads: report.load, ..Work::default() }, |average| average.work());

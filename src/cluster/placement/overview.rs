@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_base::types::limits::Limited;
-use quorate_base::types::operator::Operator;
+use quorate_base::types::operator::{Goal, Operator};
 use quorate_base::types::overview::{
     Explained, Finding, NodeOverview, OperatorOverview, Overview, Setting, ShardOverview,
 };
@@ -16,7 +16,8 @@ use quorate_base::types::{NodeId, ShardId, Timestamp, read_replicas};
 
 use crate::placement::observed::ObservedState;
 use crate::placement::operator::{Progress, progress};
-use crate::placement::plan::{Explanation, Finding as Found};
+use crate::placement::plan::{Explanation, Finding as Found, SizeLimit};
+use crate::placement::shard::ShardView;
 use crate::placement::state::PlacementState;
 use crate::placement::view::View;
 
@@ -75,15 +76,41 @@ impl OverviewSource<'_> {
             rule: self.view.rule(shard, self.policy).clone(),
             findings: paused
                 .into_iter()
-                .chain(findings.map(|(goal, finding)| Finding {
-                    aim: goal.as_str().to_owned(),
-                    state: state_of(&finding).to_owned(),
-                    text: finding.to_string(),
-                    reason: finding.reason(),
-                    obstacle: finding.obstacle(),
-                }))
+                .chain(findings.map(|(goal, found)| self.finding(shard, goal, &found)))
                 .collect(),
         })
+    }
+
+    fn finding(&self, shard: &ShardView, goal: Goal, found: &Found) -> Finding {
+        let is_below_limit = goal == Goal::SplitSize && *found == Found::InOrder;
+        let limit = if is_below_limit { format!(": {}", self.size_limit(shard)) } else { String::new() };
+        Finding {
+            aim: goal.as_str().to_owned(),
+            state: state_of(found).to_owned(),
+            text: format!("{found}{limit}"),
+            reason: format!("{}{limit}", found.reason()),
+            obstacle: found.obstacle(),
+        }
+    }
+
+    /// The size limit of a shard and its reason, as text.
+    fn size_limit(&self, shard: &ShardView) -> String {
+        let limit = SizeLimit::of(self.view, self.policy, shard);
+        let mut set = vec!["split_bytes", "split_keys"];
+        set.retain(|name| self.state.settings().contains_key(*name));
+
+        let reason = if !set.is_empty() {
+            format!("; an administrator has set {}", set.join(" and "))
+        } else if self.policy.raised_split_size.is_none() {
+            ", until all nodes are upgraded".to_owned()
+        } else if self.policy.split_size_min() == self.policy.split_size_max() {
+            ", which follows from the size of all shards".to_owned()
+        } else if limit.size == self.policy.split_size_max() {
+            ", as long as the disks have room for a copy of the shard".to_owned()
+        } else {
+            String::new()
+        };
+        format!("the limit is {limit}{reason}")
     }
 
     fn nodes(&self) -> Vec<NodeOverview> {
@@ -159,7 +186,10 @@ impl OverviewSource<'_> {
     }
 
     fn settings(&self) -> Vec<Setting> {
-        let settings = self.policy.settings().into_iter();
+        // Most shards have the raised limit, and none has a higher one.
+        let limit = self.policy.split_size_max();
+        let shown = Policy { split_bytes: limit.bytes, split_keys: limit.keys, ..self.policy.clone() };
+        let settings = shown.settings().into_iter();
         let settings = settings.map(|(name, value)| Setting {
             is_set: self.state.settings().contains_key(name),
             name: name.to_owned(),

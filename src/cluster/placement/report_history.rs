@@ -27,6 +27,8 @@ const CLOCKS_KEPT: usize = 7;
 const CLOCKS_MIN: usize = 3;
 /// A shard whose sampled keys belong to crossing writes less often than this has no reason to be merged for them.
 const CROSSING_PERCENT_MIN: usize = 10;
+/// A new leader reports too few keys with a time to live until it has read them all, which can take this long.
+const EXPIRY_SCAN_TIME: Duration = Duration::from_secs(120);
 
 /// The reports of one node.
 #[derive(Debug, Default)]
@@ -93,6 +95,8 @@ pub(super) struct ShardHistory {
     /// The bytes that count for the limit of a keyspace of etcd clients.
     pub(super) counted_bytes: Option<u64>,
     pub(super) old_version_bytes: u64,
+    pub(super) expiring_keys: u64,
+    pub(super) lacks_room_since: Option<Duration>,
     /// After a split or a merge, that of the earlier range until the leader has measured the new one.
     pub(super) work: Option<AverageWork>,
     pub(super) earlier_sample: Vec<Key>,
@@ -152,6 +156,7 @@ impl ShardHistory {
         // merged shard.
         if self.bounds != bounds {
             (self.busy_since, self.quiet_since) = (None, None);
+            self.lacks_room_since = None;
             self.next_sample = None;
             self.earlier_sample.clear();
             self.bounds = bounds;
@@ -171,6 +176,15 @@ impl ShardHistory {
             self.earlier_sample = aged;
         }
         self.next_sample.get_or_insert_with(|| (sample.clone(), now));
+    }
+
+    /// Call it before `led` replaces the last report.
+    pub(super) fn record_expiring_keys(&mut self, led: &ShardReport, usage: &Usage) {
+        let reported = usage.expiring_keys.get(&led.shard).copied().unwrap_or(0);
+        let has_same_range =
+            self.report.as_ref().is_some_and(|(known, _)| known.epoch.bounds == led.epoch.bounds);
+        let known = if has_same_range && led.led_for < EXPIRY_SCAN_TIME { self.expiring_keys } else { 0 };
+        self.expiring_keys = reported.max(known).min(led.size.keys);
     }
 
     pub(super) fn record_work(&mut self, led: &ShardReport, usage: &Usage, now: Duration) {

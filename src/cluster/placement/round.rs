@@ -162,7 +162,7 @@ mod tests {
     use super::*;
     use quorate_base::types::node::{Duty, JoiningNode};
     use quorate_base::types::operator::{Action, Goal};
-    use quorate_base::types::report::{NodeReport, Report, ShardReport};
+    use quorate_base::types::report::{AFTER_0_11_FEATURE_LEVEL, NodeReport, Report, ShardReport};
     use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor, Size};
     use quorate_base::types::{Incarnation, KeyRange, ReplicaId, ShardId};
 
@@ -316,6 +316,75 @@ mod tests {
         setup.report(1, 300 << 20);
         assert_eq!(setup.round(2), [format!("done: {SPLIT}")]);
         assert_eq!(setup.state.operators().count(), 0);
+    }
+
+    /// A new leader of placement, and the report of an upgraded node about a shard of 2 GiB.
+    fn large_shard() -> (Setup, Report) {
+        let mut setup = Setup::new(2 << 30);
+        let mut report = Report {
+            led: Vec::from_iter(setup.observed.last_report(ShardId(9)).cloned()),
+            ..Report::default()
+        };
+        report.node.feature_level = AFTER_0_11_FEATURE_LEVEL;
+        report.led[0].size.keys = 2_000_000;
+        setup.observed = ObservedState::new(Duration::ZERO);
+        (setup, report)
+    }
+
+    /// These nodes send the report, and a round follows with the policy that placement derives. Returns the planned splits.
+    fn splits_after(setup: &mut Setup, report: &Report, nodes: &[u64], at_s: u64) -> Vec<String> {
+        for node in nodes {
+            let mut report = report.clone();
+            report.node.node = NodeId(*node);
+            setup.observed.record_report(&report, Duration::from_secs(at_s));
+        }
+        setup.policy = setup.observed.policy(&setup.state);
+        let mut events = setup.round(at_s);
+        events.retain(|event| event.contains("split by size"));
+        events
+    }
+
+    #[test]
+    fn a_large_shard_is_split_for_an_older_node_but_not_for_one_that_has_not_reported() {
+        let (mut setup, mut report) = large_shard();
+        assert_eq!(splits_after(&mut setup, &report, &[1, 2], 10), [""; 0]);
+
+        report.node.feature_level -= 1;
+        assert_eq!(
+            splits_after(&mut setup, &report, &[3], 11),
+            ["s9: split in the middle (split by size: it has 2048 MiB, the limit is 512 MiB)"]
+        );
+    }
+
+    #[test]
+    fn only_a_lasting_lack_of_room_splits_a_large_shard() {
+        let (mut setup, mut report) = large_shard();
+        let mut splits = |at_s, spare_gibs: u64| {
+            report.usage.disk.spare_bytes = Some(spare_gibs << 30);
+            splits_after(&mut setup, &report, &[1, 2, 3], at_s)
+        };
+        for (at_s, spare_gibs) in [(0, 1), (299, 1), (300, 7), (301, 5), (600, 5)] {
+            assert_eq!(splits(at_s, spare_gibs), [""; 0], "at {at_s} s");
+        }
+
+        let split = "s9: split in the middle (split by size: it has 2048 MiB, the limit is 512 MiB, \
+                     because n1 lacks the disk space for a copy of the shard)";
+        assert_eq!(splits(601, 5), [split]);
+    }
+
+    #[test]
+    fn the_number_of_expiring_keys_outlasts_an_election() {
+        let (mut setup, mut report) = large_shard();
+        report.usage.expiring_keys.insert(ShardId(9), 1_500_000);
+        setup.state.apply(PlacementCommand::SetPaused(true));
+        assert_eq!(splits_after(&mut setup, &report, &[1, 2, 3], 0), [""; 0]);
+
+        report.usage.expiring_keys.clear();
+        report.led[0].led_for = Duration::ZERO;
+        setup.state.apply(PlacementCommand::SetPaused(false));
+        let split = "s9: split in the middle (split by size: it has 2048 MiB, the limit is 512 MiB, \
+                     because more than 1000000 keys have a time to live)";
+        assert_eq!(splits_after(&mut setup, &report, &[1, 2, 3], 1), [split]);
     }
 
     /// Copying alone can make a node slow, and a slow node may have been chosen as the last resort.

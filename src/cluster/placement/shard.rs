@@ -40,6 +40,10 @@ pub struct ShardView {
     pub old_version_bytes: u64,
     /// How many keys it has.
     pub keys: u64,
+    /// How many of them have a time to live.
+    pub expiring_keys: u64,
+    /// How long it has been too large for the room on the disks, without interruption and with the same range.
+    pub lacks_room_for: Duration,
     /// Its load as an average over some seconds.
     pub load: Load,
     /// Its load as an average over half a minute. Used for balancing, so that short peaks move nothing.
@@ -82,6 +86,8 @@ impl ShardView {
             bytes: 0,
             old_version_bytes: 0,
             keys: 0,
+            expiring_keys: 0,
+            lacks_room_for: Duration::ZERO,
             load: Load::default(),
             work: Work::default(),
             measured_for: None,

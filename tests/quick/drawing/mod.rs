@@ -12,6 +12,7 @@ use std::time::Duration;
 use quorate::placement::node::Health;
 use quorate::placement::observed::placement_rule;
 use quorate::placement::operator::{Progress, progress};
+use quorate::placement::plan::SizeLimit;
 use quorate::placement::{ShardView, View, plan};
 use quorate::types::operator::{Operator, SplitPoint, Step};
 use quorate::types::policy::Policy;
@@ -109,7 +110,13 @@ impl Drawing {
             node.slow_ago = node.slow_ago.map(|ago| ago + time);
             node.busy_for = node.bottleneck(&self.policy).map_or(Duration::ZERO, |_| node.busy_for + time);
         }
+
+        let lacking =
+            self.view.shards.values().filter(|shard| SizeLimit::lacks_room(&self.view, &self.policy, shard));
+        let lacking: BTreeSet<ShardId> = lacking.map(|shard| shard.descriptor.id).collect();
         for shard in self.view.shards.values_mut() {
+            let lacks_room = lacking.contains(&shard.descriptor.id);
+            shard.lacks_room_for = if lacks_room { shard.lacks_room_for + time } else { Duration::ZERO };
             shard.led_for += time;
             shard.measured_for = Some(shard.measured_for.unwrap_or_default() + time);
             for filled in shard.descriptor.read_replicas().filter(|it| shard.arrived.contains_key(&it.id)) {
@@ -234,6 +241,7 @@ impl Drawing {
         let (left, right) = parent.descriptor.range.split_at(at).unwrap();
         parent.descriptor.epoch.bounds += 1;
         parent.quiet_for = Duration::ZERO;
+        parent.lacks_room_for = Duration::ZERO;
         parent.measured_for = Some(Duration::ZERO);
         let mut child = parent.clone();
         parent.descriptor.range = left.clone();

@@ -12,7 +12,7 @@ use quorate::types::node::{Duty, Role};
 use quorate::types::report::ProcessorUse;
 use quorate::types::request_sample::RequestSample;
 use quorate::types::rule::{Label, Rule};
-use quorate::types::shard::{Epoch, Replica, ShardDescriptor};
+use quorate::types::shard::{Epoch, Replica, ShardDescriptor, Size};
 use quorate::types::{Key, KeyRange, NodeId, ReplicaId, ReplicaKind, ShardId};
 
 use super::{Drawing, OperatorResult, set_work};
@@ -116,6 +116,7 @@ impl Drawing {
                     });
                 }
                 "spare" => node.disk.spare_bytes = Some(bytes(value)),
+                "rewriting" => node.disk.is_rewriting = value == "yes",
                 "relief" => node.disk.needs_relief = value == "yes",
                 "capacity" => node.capacity_bytes = bytes(value),
                 "used" => drop(self.used_otherwise.insert(id, bytes(value))),
@@ -159,6 +160,9 @@ impl Drawing {
             "merge_sustained" => policy.merge_sustained = time(value),
             "merge_bytes" => policy.merge_bytes = Some(bytes(value)).filter(|bytes| *bytes > 0),
             "split_bytes" => policy.split_bytes = bytes(value),
+            "raised_bytes" => {
+                policy.raised_split_size = Some(Size { keys: policy.split_keys, bytes: bytes(value) })
+            }
             _ => panic!("no such word: {word}"),
         }
     }

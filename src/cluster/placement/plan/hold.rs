@@ -271,6 +271,8 @@ pub enum Hold {
         /// How long that must last.
         needed: Duration,
     },
+    /// The disks have not lacked room for a copy of the shard for long enough.
+    RoomShortageTooShort { limit: String, lasted: Duration, needed: Duration },
     /// A shard with a single key cannot be split.
     OneKey,
     /// The shard has a keyspace that must not be split.
@@ -420,6 +422,14 @@ impl fmt::Display for Hold {
                 "many writes cross the borders from {first} to {last}; these shards are merged if that lasts for {} s",
                 needed.as_secs()
             ),
+            Hold::RoomShortageTooShort { limit, lasted, needed } => {
+                write!(
+                    f,
+                    "the limit is {limit}; that has lasted for {} s of {} s",
+                    lasted.as_secs(),
+                    needed.as_secs()
+                )
+            }
             Hold::OneKey => write!(f, "it has only one key"),
             Hold::WholeKeyspace(name) => write!(f, "keyspace {name} stays in one shard"),
             Hold::TooBig { with, bytes, max } => write!(

@@ -14,7 +14,7 @@
 //! 3. Replace lost replicas, remove surplus ones, and vacate nodes (`replicas.rs`, `low_disks.rs`). `targets.rs`
 //!    chooses the node for a new replica.
 //! 4. Apply the placement rules to key ranges, replicas and leaders (`split.rs`, `replicas.rs`, `leaders.rs`).
-//! 5. Split large shards and shards with a high load (`split.rs`, `split_load.rs`).
+//! 5. Split large shards and shards with a high load (`split.rs`, `size_limit.rs`, `split_load.rs`).
 //! 6. Balance load, then bytes (`balance.rs`, `overload.rs`).
 //! 7. Add and remove read replicas (`read_replicas.rs`).
 //! 8. Merge small shards, and those neighbours (`merge.rs`).
@@ -39,6 +39,7 @@ mod overload;
 mod read_replicas;
 mod replicas;
 mod runs;
+mod size_limit;
 mod split;
 mod split_key;
 mod split_load;
@@ -47,6 +48,7 @@ mod work;
 mod zones;
 
 pub use hold::{Busy, Excluded, Explanation, Finding, Hold, Limit, Unit};
+pub use size_limit::SizeLimit;
 
 use quorate_base::types::operator::{Goal, Operator};
 use quorate_base::types::policy::Policy;

@@ -1110,7 +1110,7 @@ const FACTS = [
   ['To', 'key', (shard) => endText(wholeRange(shard).end)],
   ['Leader', '', (shard) => leadText(shard)],
   ['Load', '', (shard) => `${whole(shard.operations)}\u00a0ops/s, ${byteText(shard.loadBytes)}/s`],
-  ['Size', '', (shard) => `${byteText(shard.bytes)}, split at ${byteText(page.snapshot.policy.split_bytes)}`],
+  ['Size', '', (shard) => `${byteText(shard.bytes)} of at most ${byteText(page.snapshot.policy.split_bytes)}`],
   ['Keys', '', (shard) => whole(shard.keys)],
   ['Epoch', '', (shard) => plain(shard.epoch)],
   ['State', '', (shard) => stateText(shard)],
@@ -1468,7 +1468,7 @@ function renderLegends() {
     ticks.forEach((tick, place) => fillTick(tick, loads[place], top));
   }
   setHidden(numberSample, page.cell.size !== 'small');
-  setText(sizeSample.lastChild, `size, split at ${byteText(page.snapshot.policy.split_bytes)}`);
+  setText(sizeSample.lastChild, `size, of at most ${byteText(page.snapshot.policy.split_bytes)}`);
 }
 
 function fillTick(tick, load, top) {
