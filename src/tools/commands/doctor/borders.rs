@@ -98,15 +98,8 @@ fn has_busy_leader(seen: &Observations, shards: &[&ShardOverview]) -> bool {
 
 /// Why these neighbors cannot become one shard.
 fn obstacle(seen: &Observations, placement: &Placement, shards: &[&ShardOverview]) -> Option<String> {
-    let start = shards.first()?.shard.range.start.clone();
-    let range = KeyRange { start, end: shards.last()?.shard.range.end.clone() };
-    let mut keyspaces =
-        placement.keyspaces.iter().filter(|known| !known.retired).map(|known| &known.keyspace);
-    if let Some(keyspace) = keyspaces.find(|it| it.bounds().iter().any(|bound| range.has_inside(bound))) {
-        return Some(format!("keyspace {} needs a border between them", keyspace.name));
-    }
-    if bounds_inside(&placement.overview.rules, &range).next().is_some() {
-        return Some("they have different placement rules".to_owned());
+    if let Some(reason) = needed_border(placement, &shards.first()?.shard, &shards.last()?.shard) {
+        return Some(reason);
     }
 
     let mut nodes = shards.iter().flat_map(|known| &known.shard.replicas).map(|replica| replica.node);
@@ -122,6 +115,24 @@ fn obstacle(seen: &Observations, placement: &Placement, shards: &[&ShardOverview
         return Some("together they reach the size limit, `split_bytes` or `split_keys`".to_owned());
     }
     (shards.len() > MERGED_SHARDS_MAX).then(|| format!("they are more than {MERGED_SHARDS_MAX}"))
+}
+
+/// Why a keyspace or a rule needs a border within the shards from `first` to `last`.
+pub(super) fn needed_border(
+    placement: &Placement,
+    first: &ShardDescriptor,
+    last: &ShardDescriptor,
+) -> Option<String> {
+    let range = KeyRange { start: first.range.start.clone(), end: last.range.end.clone() };
+    let mut keyspaces =
+        placement.keyspaces.iter().filter(|known| !known.retired).map(|known| &known.keyspace);
+    if let Some(keyspace) = keyspaces.find(|it| it.bounds().iter().any(|bound| range.has_inside(bound))) {
+        return Some(format!("keyspace {} needs a border between them", keyspace.name));
+    }
+    if bounds_inside(&placement.overview.rules, &range).next().is_some() {
+        return Some("they have different placement rules".to_owned());
+    }
+    None
 }
 
 /// Brings all shards to the nodes of the first one, and merges them into it.

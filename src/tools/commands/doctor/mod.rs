@@ -11,6 +11,7 @@ mod disks;
 mod speed;
 mod large_writes;
 mod borders;
+mod merges;
 mod traffic;
 mod memory;
 mod processors;
@@ -36,7 +37,8 @@ Prints the worst problem first, each with its evidence and a next step. It chang
 level view, and works without a majority. It ends at the latest --timeout after --duration. With the
 level operate, it also checks the timestamps of shards.
 
-Exits with 0 without findings, with 1 if there are some, and with 2 if no node answers.
+Exits with 0 without findings, with 1 if there are some, and with 2 if no node answers. Advice to
+merge shards is no finding.
 
 Example:
   quorate doctor

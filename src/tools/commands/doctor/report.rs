@@ -11,7 +11,12 @@ use crate::commands::common::render::counted;
 use crate::commands::common::text;
 use crate::commands::doctor::availability::silent_nodes;
 use crate::commands::doctor::finding::Finding;
+use crate::commands::doctor::merges;
 use crate::commands::doctor::observations::Observations;
+
+const MERGE_ADVICE: &str = "\
+Advice: fewer shards would make writes faster, since every node has all of these. Keep them if the load at other
+   times needs more leaders. Shards with more than a million expiring keys together are not merged. Run in this order:";
 
 pub(super) fn text(findings: &[Finding], seen: &Observations) -> String {
     let mut text = String::new();
@@ -22,6 +27,11 @@ pub(super) fn text(findings: &[Finding], seen: &Observations) -> String {
     }
     for (number, Finding { summary, evidence, next_step, .. }) in (1..).zip(findings) {
         text += &format!("{number}. {summary}\n   {evidence}\n   {next_step}\n");
+    }
+
+    let merges = merges::commands(seen);
+    if !merges.is_empty() {
+        text += &format!("{MERGE_ADVICE}\n     {}\n", merges.join("\n     "));
     }
     text.extend(unseen(seen).into_iter().map(|what| format!("Not seen: {what}\n")));
     text
@@ -45,7 +55,8 @@ pub(super) fn json(findings: &[Finding], seen: &Observations) -> Json {
                 "waited": waited, "refused": refused })
         })
     });
-    json!({ "findings": findings.collect::<Json>(), "not_seen": unseen(seen), "budgets": budgets.collect::<Json>() })
+    json!({ "findings": findings.collect::<Json>(), "advised_merges": merges::commands(seen),
+        "not_seen": unseen(seen), "budgets": budgets.collect::<Json>() })
 }
 
 fn unseen(seen: &Observations) -> Vec<String> {

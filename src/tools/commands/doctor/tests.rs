@@ -12,7 +12,7 @@ use quorate_base::types::node::{Duty, Member};
 use quorate_base::types::overview::{
     Explained, Finding, NodeOverview, Setting, ShardOverview, SplitObstacle,
 };
-use quorate_base::types::report::{Load, NodeReport, ShardReport};
+use quorate_base::types::report::{AFTER_0_11_FEATURE_LEVEL, Load, NodeReport, ShardReport};
 use quorate_base::types::rule::Rule;
 use quorate_base::types::shard::{Epoch, Replica, ShardDescriptor, Size};
 use quorate_base::types::{ClusterId, GroupId, Incarnation, KeyRange, NodeId, ReplicaId, ShardId, Timestamp};
@@ -297,6 +297,58 @@ fn a_border_that_must_stay_is_named_only_with_a_busy_leader_and_more_nodes_are_n
     });
     assert!(text.contains("cannot be merged, because together they reach the size limit"), "{text}");
     assert!(text.contains("More nodes help little") && !text.contains("Add processors"), "{text}");
+}
+
+/// An upgraded cluster with large disks, and seven shards of 300 MiB that have this load each.
+fn seven_shards(round: &mut Round, operations: u64) {
+    for node in 1..=3 {
+        round.measured(node).capacity_bytes = 100_000 * MIB;
+    }
+
+    let overview = &mut round.placed().overview;
+    overview.settings =
+        vec![Setting { name: "split_bytes".to_owned(), value: (4_096 * MIB).to_string(), is_set: false }];
+    for node in &mut overview.nodes {
+        node.report.as_mut().unwrap().feature_level = AFTER_0_11_FEATURE_LEVEL;
+    }
+
+    let mut known = overview.shards.remove(0);
+    let report = known.report.as_mut().unwrap();
+    report.size.bytes = 300 * MIB;
+    report.load.operations = operations;
+    for id in 1..=7 {
+        known.shard.id = ShardId(id);
+        known.shard.range = KeyRange { start: id.to_string().into(), end: Some((id + 1).to_string().into()) };
+        overview.shards.push(known.clone());
+    }
+}
+
+#[test]
+fn merges_are_advised_except_at_borders_that_load_disks_rules_or_more_nodes_need() {
+    let merges = |operations: u64, change: fn(&mut Round)| {
+        let text = output(|round, _| {
+            seven_shards(round, operations);
+            change(round);
+        });
+        assert!(text.starts_with(HEALTHY), "{text}");
+        let commands = text.lines().filter_map(|line| line.trim().strip_prefix("quorate shard merge "));
+        commands.collect::<Vec<_>>().join(" ").replace(" --with ", "+")
+    };
+
+    assert_eq!(merges(10, |_| {}), "s1+s2 s1+s3 s1+s4 s1+s5 s1+s6 s1+s7");
+    assert_eq!(merges(1_000, |_| {}), "s1+s2 s1+s3 s4+s5 s4+s6");
+    assert_eq!(merges(10, |round| round.measured(2).capacity_bytes = 3_000 * MIB), "s1+s2 s3+s4 s5+s6");
+
+    let with_rule = |round: &mut Round| {
+        round.placed().overview.rules = vec![Rule { prefix: "4".into(), ..Rule::default() }];
+    };
+    assert_eq!(merges(10, with_rule), "s1+s2 s1+s3 s5+s6 s5+s7");
+
+    let with_fourth_node = |round: &mut Round| {
+        let nodes = &mut round.placed().overview.nodes;
+        nodes.push(NodeOverview { member: member(NodeId(4)), ..nodes[0].clone() });
+    };
+    assert_eq!(merges(10, with_fourth_node), "");
 }
 
 #[test]
