@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use quorate_base::types::node::Duty;
 use quorate_base::types::outliers::BUSY_PERCENT;
 use quorate_base::types::overview::ShardOverview;
+use quorate_base::types::policy::Policy;
 use quorate_base::types::rule::bounds_inside;
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{KeyRange, NodeId};
@@ -19,6 +20,8 @@ const CROSSING_PERCENT_MIN: u64 = 25;
 const PER_SECOND_MIN: u64 = 20;
 /// More shards are too many to merge by hand.
 const MERGED_SHARDS_MAX: usize = 16;
+/// Placement needs three times a shard as spare space. The rest is for the reserve and for errors of the estimate.
+const FREE_SPACE_TIMES: u64 = 4;
 pub(super) const COMMON_PREFIX: &str =
     "Give keys that are written together a common prefix, such as the id of their customer.";
 
@@ -114,7 +117,25 @@ fn obstacle(seen: &Observations, placement: &Placement, shards: &[&ShardOverview
     if bytes >= seen.policy.split_bytes || keys >= seen.policy.split_keys {
         return Some("together they reach the size limit, `split_bytes` or `split_keys`".to_owned());
     }
+    let hosts: BTreeSet<NodeId> = shards.first()?.shard.replicas.iter().map(|replica| replica.node).collect();
+    let is_fixed = placement.overview.settings.iter().any(|it| it.name == "split_bytes" && it.is_set);
+    if !is_fixed && bytes >= Policy::default().split_bytes && bytes > room_bytes(seen, &hosts) {
+        return Some("the disks lack room for a copy of so large a shard".to_owned());
+    }
     (shards.len() > MERGED_SHARDS_MAX).then(|| format!("they are more than {MERGED_SHARDS_MAX}"))
+}
+
+/// An estimate of the largest shard for whose copy all these nodes have room. It may get all their old versions.
+pub(super) fn room_bytes(seen: &Observations, nodes: &BTreeSet<NodeId>) -> u64 {
+    let inspections = seen.inspections();
+    let reports =
+        seen.reports().into_iter().filter(|(node, report)| nodes.contains(node) && report.capacity_bytes > 0);
+    let rooms = reports.map(|(node, report)| {
+        let free_bytes = report.capacity_bytes.saturating_sub(report.used_bytes);
+        let disk = inspections.get(&node).and_then(|inspection| inspection.disk);
+        (free_bytes / FREE_SPACE_TIMES).saturating_sub(disk.map_or(0, |disk| disk.versions))
+    });
+    rooms.min().unwrap_or(u64::MAX)
 }
 
 /// Why a keyspace or a rule needs a border within the shards from `first` to `last`.

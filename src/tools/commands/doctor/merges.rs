@@ -17,8 +17,6 @@ use crate::commands::doctor::observations::{Observations, Placement};
 
 /// A merged shard has at most this share of the size limit, so that it is not split again soon.
 const SIZE_PERCENT_MAX: u64 = 75;
-/// Placement needs three times a shard as spare space. The rest is for the reserve and for errors of the estimate.
-const FREE_SPACE_TIMES: u64 = 4;
 /// A merged shard has at most this share of a high load, so that three nodes can still lead a part of it each.
 const LOAD_PERCENT_MAX: u64 = 45;
 /// One leader handles about this multiple of `split_operations`.
@@ -49,7 +47,7 @@ pub(super) fn commands(seen: &Observations) -> Vec<String> {
             && borders::needed_border(placement, &left.shard, &right.shard).is_none()
     });
 
-    let bytes_max = room_bytes(seen, &nodes).min(seen.policy.split_bytes / 100 * SIZE_PERCENT_MAX);
+    let bytes_max = borders::room_bytes(seen, &nodes).min(seen.policy.split_bytes / 100 * SIZE_PERCENT_MAX);
     let size_max = Size { keys: seen.policy.split_keys / 100 * SIZE_PERCENT_MAX, bytes: bytes_max };
     let is_load_fixed =
         placement.overview.settings.iter().any(|it| it.name == "split_operations" && it.is_set);
@@ -70,19 +68,6 @@ fn data_nodes(seen: &Observations, placement: &Placement) -> Option<BTreeSet<Nod
         }
     }
     Some(nodes)
-}
-
-/// An estimate of the largest shard for whose copy all these nodes have room. It may get all their old versions.
-fn room_bytes(seen: &Observations, nodes: &BTreeSet<NodeId>) -> u64 {
-    let inspections = seen.inspections();
-    let reports =
-        seen.reports().into_iter().filter(|(node, report)| nodes.contains(node) && report.capacity_bytes > 0);
-    let rooms = reports.map(|(node, report)| {
-        let free_bytes = report.capacity_bytes.saturating_sub(report.used_bytes);
-        let disk = inspections.get(&node).and_then(|inspection| inspection.disk);
-        (free_bytes / FREE_SPACE_TIMES).saturating_sub(disk.map_or(0, |disk| disk.versions))
-    });
-    rooms.min().unwrap_or(u64::MAX)
 }
 
 /// The borders between smaller shards come from their load, or from an administrator.
