@@ -8,6 +8,7 @@ mod backup;
 mod bad_backups;
 mod beside;
 mod encrypted;
+mod engine_advice;
 mod incremental;
 mod interruptions;
 mod jobs;

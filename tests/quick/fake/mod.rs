@@ -499,6 +499,9 @@ impl State {
                 Ok(Response::Routing(RoutingResponse::Routes(0, routes.collect())))
             }
             Request::Admin(AdminRequest::Overview(query)) => self.overview(query),
+            Request::Admin(AdminRequest::DescribeNode) => {
+                Ok(Response::Admin(AdminResponse::DescribeNode(Some("sled".to_owned()))))
+            }
             Request::Admin(AdminRequest::Explain(shard)) => self.explain(shard),
             Request::Admin(AdminRequest::Arrange(arrangement)) => self.arrange(arrangement),
             Request::Admin(AdminRequest::ListKeyspaces) => {

@@ -44,6 +44,10 @@ pub(crate) struct Placement {
     pub(crate) left: BTreeSet<u64>,
     /// Nodes that were removed from the cluster.
     pub(crate) removed: BTreeSet<u64>,
+    /// The reported size of each shard, if it is not the usual one.
+    pub(crate) shard_bytes: Option<u64>,
+    /// As for a user without a level.
+    pub(crate) refuses_overview: bool,
     /// Placement has no reports yet, as after a change of its leader.
     pub(crate) has_heard_nothing: bool,
     /// The shards in the overview, if placement has not heard of later changes.
@@ -66,6 +70,9 @@ fn is_of_subject(name: &str) -> bool {
 
 impl State {
     pub(super) fn overview(&mut self, query: OverviewQuery) -> Result<Response> {
+        if self.placement.refuses_overview {
+            return Err(Error::PermissionDenied { user: "ann".into(), reason: "it has no level".into() });
+        }
         let driver = self.driver()?;
         let shards = self.placement.reported.clone().unwrap_or_else(|| self.shards.clone());
         let shards = shards.iter().filter(|_| query.shards);
@@ -372,7 +379,7 @@ impl State {
             led_for: Duration::from_secs(61),
             learners: self.placement.learners.clone(),
             lags: vec![(shard.replicas[1].id, 7)],
-            size: Size { keys: 12, bytes: 2_048 },
+            size: Size { keys: 12, bytes: self.placement.shard_bytes.unwrap_or(2_048) },
             load: Load { operations: 34, bytes: 1_024 },
             sample: Vec::new(),
         });

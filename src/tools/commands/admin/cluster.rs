@@ -30,7 +30,7 @@ use crate::commands::common::failure::{Failure, Retry};
 use crate::commands::common::render::{self, counted, table};
 use crate::standby::{closing, reading};
 
-pub(crate) use engines::engines_of;
+pub(crate) use engines::{EngineForecast, engines_of};
 pub(crate) use relayed::RelayedNodes;
 pub(crate) use survey::{answering_addresses, ask_nodes, ask_nodes_directly, survey};
 

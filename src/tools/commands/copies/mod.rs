@@ -25,6 +25,7 @@ mod restore_expiry;
 mod restore_parts;
 mod restore_repeats;
 mod restore_selection;
+mod restore_size;
 mod restore_users;
 mod new_history;
 mod restore_report;

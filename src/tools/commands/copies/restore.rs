@@ -31,7 +31,7 @@ use crate::backup::state::Batch;
 use crate::backup::store::Store;
 use crate::backup::unfinished::{RestoredState, UnfinishedRestore};
 use crate::backup::{definitions, etcd, lifetimes, state, users};
-use crate::commands::admin::cluster::NODE_DEADLINE;
+use crate::commands::admin::cluster::{EngineForecast, NODE_DEADLINE};
 use crate::commands::admin::rule;
 use crate::commands::admin::rule_file::GivenRule;
 use crate::commands::common::context::{Context, until_interrupted};
@@ -46,7 +46,7 @@ use crate::commands::copies::restore_expiry::{Expiry, agreed_time_ms};
 use crate::commands::copies::restore_report::{RestorePlan, print_result};
 use crate::commands::copies::restore_selection::Selection;
 use crate::commands::copies::restore_users::{BackupUsers, UsersReport, check_closed};
-use crate::commands::copies::{restore_claim, restore_parts, restore_repeats};
+use crate::commands::copies::{restore_claim, restore_parts, restore_repeats, restore_size};
 
 /// Batches of about 1 MiB that each part stores at the same time. They are neighbors, because engines store ascending keys faster.
 const BATCHES_AT_ONCE: usize = 8;
@@ -185,6 +185,7 @@ impl<'a> Restore<'a> {
             users.plan(&admin).await?;
         }
         let earlier = self.check_cluster(args, &kv, &admin).await?;
+        self.advise_engine().await;
         self.check_files().await?;
         let age = self.wait_for_clock(&admin).await?;
         let expiry = if args.lets_keys_expire() { Some(self.expiry(args, age, &admin).await?) } else { None };
@@ -284,6 +285,14 @@ impl<'a> Restore<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Says if the records may outgrow sled. A file that cannot be read is reported later, when the restore needs it.
+    async fn advise_engine(&self) {
+        let files = self.chain.files(&self.selection.range);
+        let bytes = restore_size::estimate(self.store, &files).await.unwrap_or(0);
+        let range = self.renaming.as_ref().map_or(self.selection.range.clone(), |it| it.copy.range());
+        EngineForecast::new(range).add(bytes, self.context).await;
     }
 
     /// Reads all needed files once, so that a damaged one does not leave half a restore. That is far faster than storing them.
@@ -507,6 +516,10 @@ impl<'a> Restore<'a> {
     ) -> Result<(), Failure> {
         let deadline = self.context.global.timeout.unwrap_or(NODE_DEADLINE);
         let target = async { self.context.admin().ok()?.status(Some(deadline)).await.ok() }.await;
+        if target.is_some() {
+            self.advise_engine().await;
+        }
+
         let lost_for = self.lost_for(args, target.as_ref());
         let new_expiry = || args.lets_keys_expire().then(|| Expiry::new(Clock::system().wall_ms(), lost_for));
 

@@ -10,8 +10,10 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use quorate_base::env::clock::Clock;
+use quorate_base::types::KeyRange;
 use quorate_base::types::keyspace::Keyspace;
 
+use crate::commands::admin::cluster::EngineForecast;
 use crate::commands::common::context::Context;
 use crate::commands::common::failure::Failure;
 use crate::commands::common::records::{Line, Record};
@@ -38,6 +40,8 @@ pub(super) struct Input<'a> {
     reading: Reading,
     record_mapper: &'a mut RecordMapper,
     expired: ExpiredRecords,
+    /// `None` for a regular file, which is counted as a whole when it is opened.
+    forecast: Option<EngineForecast>,
     /// Only a regular file has a length, and can be read again.
     pub(super) bytes_total: Option<u64>,
     /// All keys begin with it.
@@ -74,7 +78,19 @@ impl<'a> Input<'a> {
             .map_or(args.format.key_beginning(), |found| found.contents.key_prefix())
             .to_owned();
         let expired = ExpiredRecords::new(args.keep_expired);
-        Ok(Input { name, source, reading, record_mapper, expired, bytes_total, key_prefix })
+
+        let range = record_mapper
+            .within()
+            .map_or_else(|| KeyRange::of_prefix(key_prefix.as_bytes()), Keyspace::range);
+        let mut forecast = EngineForecast::new(range);
+        let forecast = match bytes_total {
+            Some(bytes) => {
+                forecast.add(bytes, context).await;
+                None
+            }
+            None => Some(forecast),
+        };
+        Ok(Input { name, source, reading, record_mapper, expired, forecast, bytes_total, key_prefix })
     }
 
     /// Reads and maps the records for as long as their consumer runs.
@@ -83,13 +99,13 @@ impl<'a> Input<'a> {
         context: &Context,
         consumer: impl FnOnce(Records) -> F,
     ) -> (F::Output, Reader) {
-        let Input { name, source, reading, record_mapper, mut expired, .. } = self;
+        let Input { name, source, reading, record_mapper, mut expired, forecast, .. } = self;
         let (sender, lines) = mpsc::channel(GROUPS_WAITING_MAX);
         let thread = tokio::task::spawn_blocking(move || items::read_items(source, reading, &sender));
 
         let (sender, records) = mpsc::channel(RECORDS_WAITING_MAX);
         let mapping = async {
-            map_all(record_mapper, &mut expired, lines, sender, context).await;
+            map_all(record_mapper, &mut expired, forecast, lines, sender, context).await;
             std::future::pending().await
         };
         let result = tokio::select! {
@@ -181,6 +197,7 @@ fn is_backup(name: &str) -> bool {
 async fn map_all(
     record_mapper: &mut RecordMapper,
     expired: &mut ExpiredRecords,
+    mut forecast: Option<EngineForecast>,
     mut groups: mpsc::Receiver<Vec<Item<Result<Line, String>>>>,
     records: mpsc::Sender<Item<Result<Record, Failure>>>,
     context: &Context,
@@ -188,6 +205,10 @@ async fn map_all(
     let clock = Clock::system();
     let mut has_warned = false;
     while let Some(group) = groups.recv().await {
+        if let Some(forecast) = &mut forecast {
+            let bytes: u64 = group.iter().map(|item| item.bytes).sum();
+            forecast.add(bytes, context).await;
+        }
         for item in group {
             if !has_warned && let Some(warning) = ttl_warning(&item) {
                 context.environment.notify(warning);
