@@ -2,12 +2,17 @@
 
 use crate::support;
 
+use std::cell::Cell;
 use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
+use quorate::client::Kv;
+use quorate::client::kv::{ReadOptions, WriteOptions};
 use quorate::engine::disk::EngineKind;
+use quorate::types::{Key, KeyRange, Value};
 use quorate::wire::request::{AdminRequest, StatusQuery};
+use support::manual::{Shell, read};
 use support::{FJALL, READY, Rig, SLED};
 use tokio::time::{Instant, sleep};
 
@@ -26,6 +31,64 @@ async fn kill_during_copy(rig: &mut Rig, node: usize, delay: Duration) {
     }
     sleep(delay).await;
     rig.processes.kill(node).unwrap();
+}
+
+/// The first command or option with this beginning in the manual's section on conversions.
+fn documented(beginning: &str) -> String {
+    let page = read("docs/sizing.md");
+    let section = page.split("### Change the engine").nth(1).unwrap().split("\n#").next().unwrap();
+    let mut quoted = section.split('`').skip(1).step_by(2);
+    quoted.find(|text| text.starts_with(beginning)).unwrap().to_owned()
+}
+
+/// Runs a command of the manual, whose example address stands for this one. Returns its output.
+async fn run_documented(beginning: &str, address: String) -> String {
+    let command = documented(beginning);
+    let shell = Shell::new(vec![("10.0.0.1:7400".to_owned(), address)]);
+    tokio::task::spawn_blocking(move || shell.documented_output(&command)).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_documented_conversion_fails_no_request_and_loses_no_write() {
+    let mut rig = Rig::start(&[]).await;
+    let kv = Kv::new(rig.client(&[0, 1, 2]));
+    let key = |number: usize| Key::from(format!("converted/{number:08}"));
+    let value = |number: usize| Value::from(format!("{number:0300}"));
+    let written = Cell::new(0_usize);
+    let is_converted = Cell::new(false);
+
+    let client = async {
+        while !is_converted.get() {
+            let number = written.get();
+            kv.put(key(number), value(number), WriteOptions::default()).await.unwrap();
+            written.set(number + 1);
+
+            let earlier = kv.get(key(number / 2), ReadOptions::default()).await.unwrap();
+            assert_eq!(earlier.found.map(|found| found.value), Some(value(number / 2)));
+        }
+    };
+    let conversion = async {
+        let option = documented("--engine ");
+        let arguments: Vec<&str> = option.split(' ').collect();
+        support::until("the client writes", async || written.get() >= 50).await;
+        for node in 0..3 {
+            assert!(rig.processes.terminate(node, READY).await.unwrap().success());
+            rig.processes.set_arguments(node, &arguments);
+            rig.processes.start(node).unwrap();
+            run_documented("until ", rig.processes.client_address(node)).await;
+        }
+        is_converted.set(true);
+    };
+    tokio::join!(client, conversion);
+
+    support::until("all nodes are listed with fjall", async || {
+        run_documented("quorate node list", rig.endpoints()).await.matches(" fjall ").count() == 3
+    })
+    .await;
+    let stored =
+        support::scan(&rig.nodes, KeyRange::of_prefix(b"converted/"), ReadOptions::default().read).await;
+    assert_eq!(stored.len(), written.get());
+    assert!((0..written.get()).all(|number| stored[&key(number)].value == value(number)));
 }
 
 /// The tests of `engine/rewrite.rs` stop at each step of a conversion. Here the moments are left to chance.
