@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use crate::types::id::NodeId;
 use crate::types::key::KeyRange;
-use crate::types::node::{Duty, Member, Role};
+use crate::types::node::Member;
 use crate::types::overview::{NodeOverview, Overview};
 use crate::types::rule::{Rule, rule_of};
 use crate::types::size::Bytes;
@@ -51,7 +51,7 @@ pub fn after_growth(
 ) -> Option<String> {
     let default = Rule::default();
     let rule = rule_of(&overview.rules, &default, &growth.range);
-    let holders: Vec<&NodeOverview> = overview.nodes.iter().filter(|node| may_hold(node, rule)).collect();
+    let holders: Vec<&NodeOverview> = overview.nodes.iter().filter(|node| node.is_suitable(rule)).collect();
     let replicas = rule.replicas.min(holders.len()) as u64;
 
     let mut bytes = stored_bytes(overview);
@@ -80,13 +80,6 @@ fn stored_bytes(overview: &Overview) -> BTreeMap<NodeId, u64> {
     overview.shares().into_iter().map(|(node, share)| (node, share.bytes)).collect()
 }
 
-/// A node of a new cluster may not have reported yet.
-fn may_hold(node: &NodeOverview, rule: &Rule) -> bool {
-    let report = node.report.as_ref();
-    let is_allowed = report.is_none_or(|it| it.role != Role::Placement && rule.refusal(&it.labels).is_none());
-    is_allowed && node.duty != Duty::Leave && node.health != "dead"
-}
-
 /// Names the nodes to which the advice applies if they have these bytes.
 fn advised_nodes(
     overview: &Overview,
@@ -112,6 +105,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::types::node::{Duty, Role};
     use crate::types::overview::ShardOverview;
     use crate::types::report::{Load, NodeReport, ShardReport};
     use crate::types::shard::{Epoch, Replica, ShardDescriptor, Size};

@@ -7,7 +7,7 @@ use crate::types::access::AccessChange;
 use crate::types::id::{NodeId, ShardId};
 use crate::types::key::Key;
 use crate::types::keyspace::{Keyspace, KeyspaceName};
-use crate::types::node::{Duty, Member};
+use crate::types::node::{Duty, Member, Role};
 use crate::types::read_replicas::{self, ReadReplicas};
 use crate::types::report::{NodeReport, ShardReport};
 use crate::types::rule::Rule;
@@ -88,6 +88,17 @@ pub struct NodeOverview {
     pub replicas: u32,
     /// Number of shards that it leads.
     pub leaders: u32,
+}
+
+impl NodeOverview {
+    /// Whether the node can have a voter of a shard with this rule in the long run. For commands. Any release can change it.
+    #[doc(hidden)]
+    pub fn is_suitable(&self, rule: &Rule) -> bool {
+        let report = self.report.as_ref();
+        let is_allowed =
+            report.is_none_or(|it| it.role != Role::Placement && rule.refusal(&it.labels).is_none());
+        is_allowed && self.duty != Duty::Leave && self.health != "dead"
+    }
 }
 
 /// A shard as seen by placement.

@@ -9,8 +9,8 @@ use quorate_api::error::Error;
 use quorate_api::wire::request::OverviewQuery;
 use quorate_base::types::Key;
 use quorate_base::types::access::Level;
-use quorate_base::types::node::{Duty, Role};
-use quorate_base::types::overview::{Arrangement, NodeOverview, Overview};
+use quorate_base::types::node::Duty;
+use quorate_base::types::overview::{Arrangement, Overview};
 use quorate_base::types::read_replicas::{self, ReadReplicas};
 use quorate_base::types::rule::{Label, Labels, Rule};
 use quorate_client::Admin;
@@ -264,7 +264,7 @@ fn label_warning(rule: &Rule, overview: &Overview) -> Option<String> {
 
 /// Says that the cluster has too few nodes for the rule.
 fn count_warning(rule: &Rule, overview: &Overview) -> Option<String> {
-    let suitable = overview.nodes.iter().filter(|node| is_suitable(node, rule)).count();
+    let suitable = overview.nodes.iter().filter(|node| node.is_suitable(rule)).count();
     (suitable < rule.replicas).then(|| {
         format!(
             "warning: the rule for {} needs {}, but the cluster has {}; the missing replicas are added when there are enough",
@@ -273,13 +273,6 @@ fn count_warning(rule: &Rule, overview: &Overview) -> Option<String> {
             render::counted(suitable, "suitable node")
         )
     })
-}
-
-/// Whether a node can have a voter of a shard with this rule in the long run.
-pub(crate) fn is_suitable(node: &NodeOverview, rule: &Rule) -> bool {
-    let report = node.report.as_ref();
-    let is_allowed = report.is_none_or(|it| it.role != Role::Placement && rule.refusal(&it.labels).is_none());
-    is_allowed && node.duty != Duty::Leave && node.health != "dead"
 }
 
 fn read_replica_warnings(rule: &Rule, wanted: &ReadReplicas, overview: &Overview) -> Vec<String> {

@@ -122,7 +122,7 @@ impl<'a> Repairs<'a> {
                 .is_none_or(|it| percent(it.used_bytes, it.capacity_bytes) < self.policy.full_percent)
         };
         let mut free = self.reporting().filter(|node| node.duty == Duty::Serve && !has_voter(node, shard));
-        free.any(|node| has_space(node) && rule::is_suitable(node, self.rule(shard)))
+        free.any(|node| has_space(node) && node.is_suitable(self.rule(shard)))
     }
 }
 

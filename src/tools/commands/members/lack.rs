@@ -44,7 +44,7 @@ impl Lack {
             return Some(Lack::Majority(shard.id));
         }
         let rule = rule_of(&overview.rules, &Rule::default(), &shard.range).clone();
-        let remaining = overview.nodes.iter().filter(|node| rule::is_suitable(node, &rule)).count();
+        let remaining = overview.nodes.iter().filter(|node| node.is_suitable(&rule)).count();
         (remaining < rule.replicas).then_some(Lack::Nodes { rule, remaining })
     }
 
