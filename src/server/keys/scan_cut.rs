@@ -12,7 +12,7 @@ use quorate_base::types::key::merged;
 use quorate_base::types::request::{Answered, ReadKind};
 use quorate_base::types::{Key, KeyRange, Timestamp};
 
-/// Keys of one shard. They have no undecided write up to `last`, and no write that was acknowledged before above it.
+/// Keys of one shard. They have no write above `last` that was acknowledged before the scan began.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CutPart {
     pub(crate) range: KeyRange,

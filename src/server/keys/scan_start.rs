@@ -101,7 +101,8 @@ impl<'a> ScanStart<'a> {
 
         self.extend(1).await?;
         let at = self.moment().await?.at;
-        self.ask_again(self.cut.ranges(|part| part.last < at)).await?;
+        let behind = self.cut.ranges(|part| part.last < at);
+        self.cut.add(scan_survey::ask_leaders(self.host, behind, self.context).await?);
         self.cut.lower_to(at);
         self.first_page().await
     }

@@ -6,11 +6,11 @@ use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as
 use tokio::time::timeout;
 
 use quorate_api::error::{Error, Result};
-use quorate_api::wire::request::{KeyRequest, RaiseTimestamp, ReadRange};
+use quorate_api::wire::request::{KeyRequest, RaiseTimestamp, ReadRange, ReadableShard};
 use quorate_base::types::key::merged;
 use quorate_base::types::keyspace::outside_etcd;
 use quorate_base::types::read::{WatchShard, WatchedShard};
-use quorate_base::types::{KeyRange, Timestamp};
+use quorate_base::types::{Key, KeyRange, Timestamp};
 
 use crate::host::Host;
 use crate::keys::key_requests::ask_keys;
@@ -69,6 +69,20 @@ pub(super) async fn ask_all(
     context: Context<'_>,
 ) -> Result<Vec<CutPart>> {
     Ok(ask(host, ranges, usize::MAX, Duration::ZERO, context).await?.parts)
+}
+
+/// Later timestamps for parts that were asked before. Does not wait for undecided writes, which takes seconds in a whole
+/// overloaded shard; a read waits for those of its own keys. Leaves out a part that was split meanwhile.
+pub(super) async fn ask_leaders(
+    host: &Host,
+    ranges: Vec<KeyRange>,
+    context: Context<'_>,
+) -> Result<Vec<CutPart>> {
+    let keys = ranges.iter().map(|range| range.start.clone()).collect();
+    let shards = raise_shards(host, keys, Timestamp::ZERO, context).await?;
+
+    let whole = ranges.into_iter().zip(shards).filter(|(range, shard)| shard.shard.range.covers(range));
+    Ok(whole.map(|(range, shard)| CutPart { range, last: shard.last }).collect())
 }
 
 impl Survey {
@@ -159,13 +173,9 @@ pub(super) async fn raise(
         return Ok(true);
     }
 
-    let of_node = Context::of_node(&host.cluster.access, context.until);
-    let mut raises = Vec::new();
-    for reads in behind.chunk_by(|one, other| one.part == other.part) {
-        let raise = RaiseTimestamp { key: reads[0].span.start.clone(), at_least, skip_undecided: true };
-        raises.push(ask_keys(host, KeyRequest::raise_timestamp(raise), of_node).boxed());
-    }
-    let raised: Vec<_> = stream::iter(raises).buffer_unordered(SHARDS_AT_ONCE).try_collect().boxed().await?;
+    let parts = behind.chunk_by(|one, other| one.part == other.part);
+    let keys = parts.map(|reads| reads[0].span.start.clone()).collect();
+    let raised = raise_shards(host, keys, at_least, context).await?;
 
     // A shard may have been split since it was asked.
     let shards = merged(raised.into_iter().map(|raised| raised.shard.range));
@@ -174,4 +184,21 @@ pub(super) async fn raise(
     }
     let ranges = behind.iter().map(|read| read.read.clone()).collect();
     Ok(!has_changed(host, ranges, context).await?)
+}
+
+/// Raises the shard of each key, if it is below the timestamp. The answers are in the order of the keys.
+async fn raise_shards(
+    host: &Host,
+    keys: Vec<Key>,
+    at_least: Timestamp,
+    context: Context<'_>,
+) -> Result<Vec<ReadableShard>> {
+    let of_node = Context::of_node(&host.cluster.access, context.until);
+    let mut raises = Vec::new();
+    for key in keys {
+        let raise = RaiseTimestamp { key, at_least, skip_undecided: true };
+        raises
+            .push(ask_keys(host, KeyRequest::raise_timestamp(raise), of_node).map_ok(|shard| *shard).boxed());
+    }
+    stream::iter(raises).buffered(SHARDS_AT_ONCE).try_collect().boxed().await
 }

@@ -218,6 +218,33 @@ fn a_scan_that_skips_the_keys_of_etcd_clients_is_one_page() {
 }
 
 #[test]
+fn a_read_waits_for_undecided_writes_as_long_as_one_after_the_other_is_decided() {
+    simulated(async |cluster| {
+        let (kv, admin) = clients(cluster, &three_shards(cluster).await);
+        for (key, node) in ["a", "m", "z"].into_iter().zip(NODES) {
+            let_lead(cluster, &admin, key, node).await;
+        }
+
+        // The shard of the first key decides a write. The other one has an intent until then.
+        let mut writers = JoinSet::new();
+        for (first, node, decision_ms) in [("m", NODES[1], 700), ("z", NODES[2], 1_400)] {
+            cluster.slow_apply(node, decision_ms);
+            let puts = [first.to_owned(), format!("a{first}")]
+                .map(|key| Operation::Put { key: key.into(), value: "".into() });
+            let kv = kv.clone();
+            writers.spawn(async move { kv.write(Vec::new(), puts.into(), WriteOptions::default()).await });
+            sleep(Duration::from_millis(50)).await;
+        }
+
+        // This is the question of a scan to its shards. A second attempt would also wait for newer writes.
+        let began = Instant::now();
+        let (_, replica) = leader_of(cluster, "a");
+        replica.begin_watch(&KeyRange::of_prefix(b"a")).await.expect("the read has given up");
+        assert!(began.elapsed() > Duration::from_secs(1), "{:?}", began.elapsed());
+    });
+}
+
+#[test]
 fn the_first_page_of_a_hash_keyspace_is_read_once() {
     simulated(async |cluster| {
         let (kv, admin) = clients(cluster, &three_shards(cluster).await);

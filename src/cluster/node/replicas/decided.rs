@@ -11,13 +11,14 @@ use tokio::sync::watch::error::RecvError;
 use tokio::time::timeout;
 
 use quorate_api::error::Result;
+use quorate_base::injected::is_injected;
 use quorate_base::types::Timestamp;
 use quorate_base::types::request::ReadKind;
 use quorate_storage::shard::read::Scope;
 
 use crate::node::replicas::replica::{Replica, undecided};
 
-/// How long a request waits for other writes. They take longer only if another shard has no leader.
+/// How long a request waits for the next decision. That takes longer only if another shard has no leader.
 pub(super) const DECISION_MAX: Duration = Duration::from_secs(1);
 
 impl Replica {
@@ -39,9 +40,17 @@ impl Replica {
     /// Waits until the versions of these keys up to a timestamp are complete. Cancel-safe.
     ///
     /// # Errors
-    /// `Unavailable` after [`DECISION_MAX`].
+    /// `Unavailable` if the oldest of these writes stays undecided for [`DECISION_MAX`].
     pub(super) async fn wait_decided(&self, scope: Scope<'_>, up_to: Timestamp) -> Result<()> {
-        self.wait_until(DECISION_MAX, || self.reader().is_decided(scope, up_to)).await
+        while !self.reader().is_decided(scope, up_to) {
+            // Under overload, all writes together take longer. Another attempt would wait for newer ones, and never end.
+            let decided = self.reader().last_decided(scope);
+            let decided = if is_injected("read-waits-once") { up_to } else { decided };
+            let has_advanced =
+                || self.reader().is_decided(scope, up_to) || self.reader().last_decided(scope) > decided;
+            self.wait_until(DECISION_MAX, has_advanced).await?;
+        }
+        Ok(())
     }
 
     /// Waits until a condition on the applied state and the reservations holds. Cancel-safe.
