@@ -9,7 +9,7 @@
 //! - **Later, only a rejected heartbeat is proof**, because a heartbeat names a position that this replica has acknowledged to this
 //!   leader. Other appends search for the end of the log. The leader follows their rejection with a heartbeat (`acknowledged.rs`).
 //! - **A replica whose applied entries contradict its leader is quarantined.** This happens if the loss was not noticed, and the
-//!   other voters have continued without these entries.
+//!   other voters have continued without these entries. So is a former leader whose term has got another leader.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,7 +20,7 @@ use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::AppendRequest;
 use quorate_base::env::tasks::offload;
 use quorate_base::injected::is_injected;
-use quorate_base::types::log::Acknowledgement;
+use quorate_base::types::log::{Acknowledgement, Vote};
 use quorate_base::types::{GroupId, Position};
 use quorate_storage::wal::ReplicaLog;
 
@@ -48,8 +48,9 @@ impl Group {
         let Some(applied) = *self.applied().borrow() else { return };
         // A replaced leader can have entries that were never committed.
         let is_of_leader = || self.term().is_ok_and(|term| request.vote.term >= term);
-        if !contradicts(request, applied) || !is_of_leader() || self.inner.has_diverged.load(Ordering::SeqCst)
-        {
+        let has_diverged =
+            (contradicts(request, applied) && is_of_leader()) || self.has_led_term_of(request.vote);
+        if !has_diverged || self.inner.has_diverged.load(Ordering::SeqCst) {
             return;
         }
 
@@ -58,6 +59,13 @@ impl Group {
             "the group has lost entries that this replica has applied; the disk of another voter was probably restored"
         );
         self.quarantine().await;
+    }
+
+    /// Whether this replica has led the term of another leader, and no longer does. A voter has then forgotten its vote. The
+    /// entries of both leaders have the same positions, and openraft would never answer the other one.
+    fn has_led_term_of(&self, leader: Vote) -> bool {
+        let own = Vote { replica: self.replica(), committed: true, ..leader };
+        leader.committed && self.inner.store.log().state().vote == Some(own) && self.leading().is_err()
     }
 
     /// Marks the state of the replica as different from that of the others, so that the replica is rebuilt.

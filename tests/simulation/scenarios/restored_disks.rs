@@ -199,24 +199,25 @@ fn a_replica_with_entries_that_the_group_has_lost_answers_no_read() {
     });
 }
 
-/// If the others use the term of the lost entries again, only a comparison of the states shows the difference.
+/// If the same leader uses the term of the lost entries again, only a comparison of the states shows the difference.
 #[test]
 fn a_replica_of_placement_with_changes_that_the_group_has_lost_is_rebuilt() {
-    for uses_term_again in [false, true] {
+    // The leaders of the term of the image, and of the next one with the lost entries. `RESTORED` leads afterwards.
+    for (first, second) in [(LEADER, LEADER), (RESTORED, LEADER), (LEADER, RESTORED)] {
         // A snapshot would replace the state.
         let keep_log = |plan: &mut Plan| plan.sizes.entries_kept = 10_000;
         simulated_with(keep_log, async |cluster| {
             let (_, admin) = clients(cluster, &three_shards(cluster).await);
             let placement =
                 |cluster: &Cluster| cluster.opened(LEADER)?.registry.group(GroupId::Placement).ok();
-            let first = if uses_term_again { RESTORED } else { LEADER };
             admin.transfer_leader(GroupId::Placement, Some(first), None).await.unwrap();
             sleep(FAILOVER_MAX).await;
             let former = placement(cluster).unwrap().replica();
 
-            let image = cluster.image(RESTORED);
             kill(cluster, ABSENT);
-            admin.transfer_leader(GroupId::Placement, Some(LEADER), None).await.unwrap();
+            add_entries(&admin, 1).await;
+            let image = cluster.image(RESTORED);
+            admin.transfer_leader(GroupId::Placement, Some(second), None).await.unwrap();
             sleep(FAILOVER_MAX).await;
             add_entries(&admin, 12).await;
             // Until a checkpoint has the changes.
@@ -226,7 +227,7 @@ fn a_replica_of_placement_with_changes_that_the_group_has_lost_is_rebuilt() {
             [ABSENT, RESTORED].into_iter().for_each(|node| cluster.start(node));
             sleep(SETTLED).await;
             admin.arrange(Arrangement::CreateKeyspace(later()), None).await.unwrap();
-            add_entries(&admin, if uses_term_again { 30 } else { 0 }).await;
+            add_entries(&admin, if first == second { 0 } else { 30 }).await;
 
             cluster.start(LEADER);
             wait(PATIENCE, || placement(cluster).is_some_and(|group| group.replica() != former)).await;
