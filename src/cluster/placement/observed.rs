@@ -21,7 +21,7 @@ use quorate_base::types::policy::Policy;
 use quorate_base::types::read_replicas::ReadReplicas;
 use quorate_base::types::report::{AFTER_0_11_FEATURE_LEVEL, NodeReport, Report, ShardReport, Work};
 use quorate_base::types::rule::{Rule, rule_of};
-use quorate_base::types::shard::ShardDescriptor;
+use quorate_base::types::shard::{Replica, ShardDescriptor};
 use quorate_base::types::{Key, KeyRange, NodeId, ShardId, Timestamp};
 
 use crate::placement::new_members::NewMembers;
@@ -288,8 +288,13 @@ impl ObservedState {
 
     fn remember_lack_of_room(&mut self, view: &mut View, policy: &Policy, now: Duration) {
         for (id, history) in &mut self.shards {
-            let lacks_room =
-                view.shards.get(id).is_some_and(|shard| SizeLimit::lacks_room(view, policy, shard));
+            // The others keep a long log for an absent replica, and return its space afterwards.
+            let is_present = |replica: &Replica| {
+                view.nodes.get(&replica.node).is_some_and(|node| node.health(policy) < Health::Suspect)
+            };
+            let lacks_room = view.shards.get(id).is_some_and(|shard| {
+                SizeLimit::lacks_room(view, policy, shard) && shard.descriptor.replicas.iter().all(is_present)
+            });
             if !lacks_room {
                 history.lacks_room_since = None;
             } else if let Some(shard) = view.shards.get_mut(id) {

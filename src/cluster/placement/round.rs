@@ -373,6 +373,15 @@ mod tests {
     }
 
     #[test]
+    fn the_log_for_an_absent_node_splits_no_shard() {
+        let (mut setup, mut report) = large_shard();
+        report.usage.disk.spare_bytes = Some(5 << 30);
+        assert_eq!(splits_after(&mut setup, &report, &[1, 2, 3], 0), [""; 0]);
+        assert_eq!(splits_after(&mut setup, &report, &[1, 2], 299), [""; 0]);
+        assert_eq!(splits_after(&mut setup, &report, &[1, 2, 3], 301), [""; 0]);
+    }
+
+    #[test]
     fn the_number_of_expiring_keys_outlasts_an_election() {
         let (mut setup, mut report) = large_shard();
         report.usage.expiring_keys.insert(ShardId(9), 1_500_000);

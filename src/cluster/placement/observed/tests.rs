@@ -4,7 +4,7 @@ use quorate_base::types::node::JoiningNode;
 use quorate_base::types::operator::{Action, Goal, Operator};
 use quorate_base::types::placement::{PlacementAnswer, PlacementCommand};
 use quorate_base::types::report::{Load, ProcessorUse, Usage};
-use quorate_base::types::shard::{Epoch, Replica, Size};
+use quorate_base::types::shard::{Epoch, Size};
 use quorate_base::types::{Incarnation, ReplicaId};
 
 use super::*;
