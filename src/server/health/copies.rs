@@ -72,7 +72,17 @@ impl AbortedCopies {
 
         let may_begin = copy.first_spare_bytes > needed_bytes || now >= aborted.ended_at + aborted.pause;
         aborted.refused_at = if may_begin { None } else { Some(now) };
+        if may_begin && copy.need != Need::Optional {
+            self.postpone_others(copy.group, now);
+        }
         may_begin
+    }
+
+    /// Copies that have filled the disk together may fit one after the other.
+    fn postpone_others(&mut self, group: GroupId, now: Duration) {
+        for (_, other) in self.0.iter_mut().filter(|(id, _)| **id != group) {
+            other.ended_at = other.ended_at.max((now + FIRST_PAUSE).saturating_sub(other.pause));
+        }
     }
 
     /// Remembers the copy if it may not.
@@ -168,6 +178,20 @@ mod tests {
 
         assert!(copies.may_begin(copy(Need::Behind, 4 * GIB), NOW));
         assert!(copies.paused(NOW).is_empty());
+    }
+
+    #[test]
+    fn copies_that_have_failed_together_are_repeated_one_after_the_other() {
+        let mut copies = AbortedCopies::default();
+        let first = IncomingCopy { received_bytes: 150, ..copy(Need::Behind, 300) };
+        let second = IncomingCopy { group: ShardId(2).group(), ..first };
+        for copy in [first, second] {
+            assert!(!copies.may_continue(copy, 0, DiskSpace::Full, NOW));
+        }
+
+        assert!(copies.may_begin(first, FIRST_PAUSE));
+        assert!(!copies.may_begin(second, FIRST_PAUSE));
+        assert!(copies.may_begin(second, 2 * FIRST_PAUSE));
     }
 
     #[test]
