@@ -629,6 +629,7 @@ impl Machine {
             role: Role::Both,
             readiness: Readiness::default(),
             processors: Box::new(|| None),
+            adjust_report: |_| {},
         })
     }
 }

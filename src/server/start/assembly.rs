@@ -11,6 +11,7 @@ use quorate_base::env::tasks::TaskSet;
 use quorate_base::telemetry::processors::Measurement;
 use quorate_base::types::limits::Limits;
 use quorate_base::types::node::{Identity, Member, Role};
+use quorate_base::types::report::Report;
 use quorate_base::types::rule::Labels;
 use quorate_cluster::node::agent::reporter::ReportSources;
 use quorate_cluster::node::members::initial_nodes::Formed;
@@ -61,6 +62,8 @@ pub struct Assembly {
     pub readiness: Readiness,
     /// Returns how busy the processors are, in percent.
     pub processors: Box<dyn FnMut() -> Option<Measurement> + Send + Sync>,
+    /// Changes each report to placement. With it, a few keys of a simulation can stand for gigabytes.
+    pub adjust_report: fn(&mut Report),
 }
 
 impl Assembly {
@@ -94,6 +97,7 @@ impl Assembly {
             clock: base.clock.clone(),
             round_trips: self.round_trips.clone(),
             syncs: Box::new(move || wal.syncs()),
+            adjust_report: self.adjust_report,
         };
         base.start_reporter(reported, &placement, steps, tasks);
         let (hints, checks) =

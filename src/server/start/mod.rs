@@ -169,6 +169,7 @@ async fn open_node(
         audited_prefixes: options.audit_writes.clone(),
         readiness: servers.readiness.clone(),
         processors: Box::new(move || processors.measure()),
+        adjust_report: |_| {},
     };
     let stores = assembly.open(&servers.node, tasks).await?;
     membership.introductions.report_acknowledgements(stores.registry.acknowledged_by());

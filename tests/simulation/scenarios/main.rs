@@ -13,6 +13,7 @@ mod closure;
 mod contention;
 mod etcd_leases;
 mod expiry;
+mod growth;
 mod history;
 mod keyspace_deletion;
 mod large_work;

@@ -85,6 +85,8 @@ pub struct ReportSources {
     pub round_trips: Option<Arc<RoundTrips>>,
     /// Returns the times of the log's syncs.
     pub syncs: Box<dyn Fn() -> SyncStats + Send + Sync>,
+    /// Changes each report before it is sent. Only for simulations.
+    pub adjust_report: fn(&mut Report),
 }
 
 /// The task that reports.
@@ -193,7 +195,7 @@ impl Reporter {
             let due = self.acknowledged.due(rows.iter().map(|row| &row.descriptor));
             let rest = reports.split_off(reports.len().min(REPORT_SHARDS_MAX));
             let is_last = due.len() < REPORT_SHARDS_MAX && rest.is_empty();
-            let report = Report {
+            let mut report = Report {
                 node: NodeReport {
                     clock_ms: self.reported.clock.wall_ms(),
                     access_number: self.access.number(),
@@ -215,6 +217,7 @@ impl Reporter {
                 accepts_certified: self.reported.accepts_certified,
                 since: self.since,
             };
+            (self.reported.adjust_report)(&mut report);
             let mut orders = self.placement.report(report).await?;
             if is_removed(self.reported.own.id, &orders.changes.members) {
                 return Ok(Standing::Removed);
