@@ -1,6 +1,6 @@
 //! Copies all keys at one timestamp after the other during the faults. Each copy is read from the replicas of two nodes, the
-//! second time at a past timestamp. A third one is the copy before with the files of an incremental backup. The checks come
-//! after the run.
+//! second time at a past timestamp, and sometimes as a full backup. A third one is the copy before with the files of an
+//! incremental backup. Backups divide their ranges after a few keys. The checks come after the run.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::TryStreamExt;
 use quorate::backup::catalog;
 use quorate::backup::copier::{Copier, Node};
+use quorate::backup::dividing::DivisionSizes;
 use quorate::backup::file::FileReader;
 use quorate::backup::keys::Keys;
 use quorate::backup::manifest::FileEntry;
@@ -36,6 +37,12 @@ const READ_MAX: Duration = Duration::from_secs(6);
 
 /// Time limit for asking placement. Copies that are no backups continue without it.
 const RECOVERY_WAIT: Duration = Duration::from_millis(500);
+
+/// One round in so many has a full backup. Its many files take longer than a scan.
+const ROUNDS_PER_FULL_BACKUP: usize = 5;
+
+/// A backup divides a range only while it has fewer than two for each of its connections.
+const BACKUP_CONNECTIONS: usize = 3;
 
 /// The copies, and what the incremental backups claim to contain.
 type Finished = (Vec<KeysAt>, Vec<Claim>);
@@ -94,7 +101,7 @@ pub fn reader(target: &Target, first: usize) -> Reader {
 
 async fn copy_repeatedly(target: Target, readers: Vec<Reader>, finished: Arc<Mutex<Finished>>) {
     let mut before: Option<(Recovery, KeysAt)> = None;
-    for (first, second) in readers.iter().zip(readers.iter().cycle().skip(1)).cycle() {
+    for (round, (first, second)) in readers.iter().zip(readers.iter().cycle().skip(1)).cycle().enumerate() {
         sleep(PAUSE).await;
         let recovery = first.recovery().await;
         let requested = target.moment();
@@ -106,8 +113,15 @@ async fn copy_repeatedly(target: Target, readers: Vec<Reader>, finished: Arc<Mut
         let at = survey.at;
         // The runs are too short to need it, but replicas must stay equal with it.
         let _ = first.snapshots.hold_history(&KeyRange::ALL, at).await;
-        let mut copies: Vec<_> =
-            [first.keys(at).await, second.keys(at).await].into_iter().flatten().collect();
+        let mut copies: Vec<_> = first.keys(at).await.into_iter().collect();
+        if round.is_multiple_of(ROUNDS_PER_FULL_BACKUP)
+            && let Some(recovery) = &recovery
+        {
+            let files = second.back_up(recovery, survey.clone(), None).await;
+            copies.extend(files.map(|files| restored(BTreeMap::new(), files)));
+        } else {
+            copies.extend(second.keys(at).await.ok());
+        }
         let mut claims = Vec::new();
         if let Some((recorded, before)) =
             before.take().filter(|(_, before)| !copies.is_empty() && before.at < at)
@@ -159,6 +173,14 @@ impl Reader {
         Ok(items.map(|item| (item.key, item.versioned)).collect())
     }
 
+    fn node(&self) -> Node {
+        Node {
+            address: self.address.clone(),
+            kv: Kv::new(Arc::clone(&self.sender)),
+            admin: Admin::new(Arc::clone(&self.sender)),
+        }
+    }
+
     /// The last recovery of the cluster, if placement answers.
     pub async fn recovery(&self) -> Option<Recovery> {
         Recovery::last(&Admin::new(Arc::clone(&self.sender)), Some(RECOVERY_WAIT)).await.ok()
@@ -178,15 +200,15 @@ impl Reader {
         let directory = tempfile::tempdir().expect("there is a directory for temporary files");
         let store = Store::open(&directory.path().to_string_lossy(), &|_| None).expect("it is a path");
         let store = store.with_keys(self.backup_keys.clone());
-        let (kv, admin) = (Kv::new(Arc::clone(&self.sender)), Admin::new(Arc::clone(&self.sender)));
         let copier = Copier {
-            nodes: vec![Node { address: self.address.clone(), kv, admin }],
+            nodes: (0..BACKUP_CONNECTIONS).map(|_| self.node()).collect(),
             survey,
             after,
             store: store.clone(),
             folder: ("cluster".to_owned(), "backup".to_owned()),
             throttle: Default::default(),
-            ranges_max: 2,
+            ranges_max: 2 * BACKUP_CONNECTIONS,
+            division: DivisionSizes::TINY,
             last_file: 0.into(),
         };
         let copied = copier.copy(&KeyRange::ALL, |_| {}).await.ok();

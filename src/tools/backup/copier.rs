@@ -30,7 +30,7 @@ use quorate_client::snapshot::{Survey, range_at, reason_ahead};
 use quorate_client::{Admin, Kv, Snapshots};
 
 use crate::backup::catalog;
-use crate::backup::dividing::{Assignment, read_ranges};
+use crate::backup::dividing::{Assignment, DivisionSizes, read_ranges};
 use crate::backup::file::FileWriter;
 use crate::backup::hold::Hold;
 use crate::backup::manifest::{FileEntry, Missing, Outside};
@@ -76,6 +76,7 @@ pub struct Copier {
     pub throttle: SnapshotThrottle,
     /// The most ranges that are copied at the same time, each by a task of its own.
     pub ranges_max: usize,
+    pub division: DivisionSizes,
     pub last_file: AtomicU32,
 }
 
@@ -161,7 +162,8 @@ impl Copier {
                 copied
             })
         };
-        let copies = read_ranges(groups, self.ranges_at_once(), copy).await?;
+        let copies =
+            read_ranges(groups, self.ranges_at_once(), self.division.pages_per_division, copy).await?;
 
         let mut all = Copied::default();
         for group in copies {
@@ -244,13 +246,14 @@ fn scan(
     kv: Kv,
     part: KeyRange,
     at: Timestamp,
+    page_keys: u32,
     assignment: Option<Assignment>,
 ) -> BoxStream<'static, Result<Page>> {
     let pages = stream::unfold(Some(part), move |unread: Option<KeyRange>| {
         let kv = kv.clone();
         let assignment = assignment.clone();
         async move {
-            let mut options = ScanOptions::of(unread?);
+            let mut options = ScanOptions { page_keys, ..ScanOptions::of(unread?) };
             // Any replica returns the same at this timestamp.
             options.options = ReadOptions { read: ReadKind::Follower, deadline: Some(PAGE_WAIT) };
             let page = kv.scan_at(options, at).next().await?;
@@ -393,7 +396,7 @@ impl Group<'_> {
 
     async fn read(&mut self, part: KeyRange, at: Timestamp, dividing: Option<Assignment>) -> Result<()> {
         self.begin(&part.start, Timestamp::ZERO, at).await?;
-        let scan = scan(self.node.kv.for_one_cluster(), part, at, dividing);
+        let scan = scan(self.node.kv.for_one_cluster(), part, at, self.copier.division.page_keys, dividing);
         let consume = |mut pages: Pages| async move {
             while let Some(versions) = pages.next().await {
                 self.add(versions.into_iter().map(TaggedVersion::from).collect()).await?;

@@ -25,22 +25,42 @@ use quorate_client::kv::{ReadOptions, ScanOptions};
 /// A range is divided only while fewer are unfinished. These keep the replicas of one shard busy.
 const DIVIDED_RANGES_MAX: usize = 8;
 /// Pages that a reader reads before each division. A division costs two requests, and a backup begins a file there.
-const PAGES_PER_DIVISION: usize = 8;
+pub(crate) const PAGES_PER_DIVISION: usize = 8;
 /// Time limit for finding the last key of a range. The reader waits meanwhile.
 const LAST_KEY_WAIT: Duration = Duration::from_secs(2);
+
+/// How much a backup reads before it divides a range. Tests use tiny sizes, so that a few keys take the paths of millions.
+#[derive(Debug, Clone, Copy)]
+pub struct DivisionSizes {
+    /// Of a page with all keys. The nodes limit the pages of changes.
+    pub(super) page_keys: u32,
+    pub(super) pages_per_division: usize,
+}
+
+impl DivisionSizes {
+    pub const TINY: DivisionSizes = DivisionSizes { page_keys: 4, pages_per_division: 1 };
+}
+
+impl Default for DivisionSizes {
+    fn default() -> DivisionSizes {
+        let page_keys = ScanOptions::of(KeyRange::ALL).page_keys;
+        DivisionSizes { page_keys, pages_per_division: PAGES_PER_DIVISION }
+    }
+}
 
 /// Calls `read` for at most `at_once` ranges at the same time, also for the parts that the readers give away. Returns the
 /// results in the order of their keys, or the first error.
 pub async fn read_ranges<T, F: Future<Output = Result<T>>>(
     ranges: Vec<KeyRange>,
     at_once: usize,
+    pages_per_division: usize,
     mut read: impl FnMut(Assignment) -> F,
 ) -> Result<Vec<T>> {
     let ranges_max = at_once.min(DIVIDED_RANGES_MAX);
     let (queue, mut given_away) = mpsc::channel(DIVIDED_RANGES_MAX);
     let mut first = Vec::new();
     for range in ranges {
-        first.push(Assignment::new(range, None, queue.clone(), ranges_max));
+        first.push(Assignment::new(range, None, queue.clone(), ranges_max, pages_per_division));
     }
     // The queue now ends with the last assignment.
     drop(queue);
@@ -72,6 +92,7 @@ struct Reader {
     /// For the parts that are given away. Each unfinished reader has one sender. Full: the reader keeps its range.
     queue: mpsc::Sender<Assignment>,
     ranges_max: usize,
+    pages_per_division: usize,
 }
 
 impl Assignment {
@@ -80,6 +101,7 @@ impl Assignment {
         inherited: Option<KeyRange>,
         queue: mpsc::Sender<Assignment>,
         ranges_max: usize,
+        pages_per_division: usize,
     ) -> Assignment {
         Assignment(Arc::new(Reader {
             range: Mutex::new(range),
@@ -87,6 +109,7 @@ impl Assignment {
             inherited,
             queue,
             ranges_max,
+            pages_per_division,
         }))
     }
 
@@ -128,7 +151,7 @@ impl Assignment {
     fn count_page(&self) -> bool {
         let mut pages = self.0.pages.locked();
         *pages += 1;
-        let is_due = *pages >= PAGES_PER_DIVISION && self.has_room();
+        let is_due = *pages >= self.0.pages_per_division && self.has_room();
         if is_due {
             *pages = 0;
         }
@@ -150,8 +173,9 @@ impl Assignment {
 
         let mut range = self.0.range.locked();
         let (kept, given) = range.split_at(border).expect("the rest is within the range");
-        let given = Assignment::new(given, Some(inherited), self.0.queue.clone(), self.0.ranges_max);
-        if self.0.queue.try_send(given).is_err() {
+        let Reader { queue, ranges_max, pages_per_division, .. } = &*self.0;
+        let given = Assignment::new(given, Some(inherited), queue.clone(), *ranges_max, *pages_per_division);
+        if queue.try_send(given).is_err() {
             return false;
         }
 

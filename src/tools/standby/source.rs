@@ -23,7 +23,7 @@ use quorate_client::kv::{ReadOptions, ScanOptions};
 use quorate_client::snapshot::Survey;
 use quorate_client::{Admin, Kv, Sender, Snapshots};
 
-use crate::backup::dividing::{Assignment, read_ranges};
+use crate::backup::dividing::{Assignment, PAGES_PER_DIVISION, read_ranges};
 use crate::backup::hold::Hold;
 use crate::standby::target;
 
@@ -152,7 +152,7 @@ impl Source {
     /// Sends all changes after a timestamp, up to that of the last survey.
     pub async fn read(&self, survey: &Survey, after: Timestamp, found: mpsc::Sender<Found>) -> Result<()> {
         let read = |assignment: Assignment| self.read_part(assignment, survey, after, &found);
-        read_ranges(self.known.clone(), SHARDS_AT_ONCE, read).await.map(drop)
+        read_ranges(self.known.clone(), SHARDS_AT_ONCE, PAGES_PER_DIVISION, read).await.map(drop)
     }
 
     /// The part can be in several shards by now.

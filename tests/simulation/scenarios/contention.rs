@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use quorate::backup::copier::{Copier, Node};
+use quorate::backup::dividing::DivisionSizes;
 use quorate::backup::store::Store;
 use quorate::client::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
 use quorate::client::transaction::TransactionError;
@@ -401,6 +402,7 @@ fn a_backup_without_a_majority_copies_a_shard_as_of_before_its_undecided_write()
             folder: ("cluster".to_owned(), "backup".to_owned()),
             throttle: SnapshotThrottle::default(),
             ranges_max: 2,
+            division: DivisionSizes::default(),
             last_file: 0.into(),
         };
         let copied = copier.copy(&KeyRange::ALL, |_| {}).await.unwrap();

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate::backup::catalog;
 use quorate::backup::copier::{Copied, Copier, Node};
+use quorate::backup::dividing::DivisionSizes;
 use quorate::backup::file::FileReader;
 use quorate::backup::store::Store;
 use quorate::client::kv::WriteOptions;
@@ -49,6 +50,7 @@ async fn back_up(sender: &Arc<Sender>, after: Timestamp, delay: Duration) -> (Ti
         folder: ("cluster".to_owned(), "backup".to_owned()),
         throttle,
         ranges_max: 2,
+        division: DivisionSizes::default(),
         last_file: 0.into(),
     };
     let Copied { files, missing, outside, in_full, .. } = copier.copy(&KeyRange::ALL, |_| {}).await.unwrap();

@@ -11,6 +11,7 @@ mod calm;
 mod clocks;
 mod closure;
 mod contention;
+mod divided_backups;
 mod etcd_leases;
 mod expiry;
 mod growth;

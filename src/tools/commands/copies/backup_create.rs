@@ -23,6 +23,7 @@ use quorate_client::snapshot::Survey;
 
 use crate::backup::catalog::Scope;
 use crate::backup::copier::{Copied, Copier, Node, PageRead};
+use crate::backup::dividing::DivisionSizes;
 use crate::backup::manifest::{MANIFEST, Manifest};
 use crate::backup::store::Store;
 use crate::backup::{catalog, envelope, ranges, running, users};
@@ -215,6 +216,7 @@ async fn copy(
         folder: (plan.cluster.clone(), plan.name.clone()),
         throttle,
         ranges_max: ranges::of_backup(Resources::find().memory_bytes()),
+        division: DivisionSizes::default(),
         last_file: 0.into(),
     };
     let mut note = Some(format!(
