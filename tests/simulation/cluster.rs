@@ -75,6 +75,7 @@ pub struct Cluster {
     trace: Trace,
     /// Whether nodes introduce themselves, as processes do before they open their stores.
     has_introductions: bool,
+    confirms_small_shards: bool,
     began: Instant,
 }
 
@@ -157,6 +158,7 @@ impl Cluster {
             sizes: plan.sizes,
             trace,
             has_introductions: false,
+            confirms_small_shards: false,
             began: Instant::now(),
         }
     }
@@ -184,6 +186,11 @@ impl Cluster {
         self.has_introductions = true;
     }
 
+    /// Lets the nodes that start from now on confirm the size of each shard in its log.
+    pub fn confirm_small_shards(&mut self) {
+        self.confirms_small_shards = true;
+    }
+
     /// The ids of all nodes that are not lost.
     pub fn ids(&self) -> Vec<NodeId> {
         self.machines.iter().filter(|machine| !machine.is_lost).map(|machine| machine.id).collect()
@@ -198,6 +205,7 @@ impl Cluster {
         }
         let channel = self.net.channel(id);
         let (sizes, has_introductions, adapt) = (self.sizes, self.has_introductions, self.adapt);
+        let confirms_small_shards = self.confirms_small_shards;
         let lists = Arc::clone(&self.lists);
         let machine = self.machine(id);
         let clock = machine.clock.clone();
@@ -219,6 +227,7 @@ impl Cluster {
         if let Err(why) = records::have_stored_owners(&assembly.boot.engine) {
             fail(format!("at the start, {why}"));
         }
+        assembly.confirms_small_shards = confirms_small_shards;
         adapt(&mut assembly);
         let introductions = has_introductions.then(|| machine.introductions(&assembly));
         let reached =
@@ -630,6 +639,7 @@ impl Machine {
             readiness: Readiness::default(),
             processors: Box::new(|| None),
             adjust_report: |_| {},
+            confirms_small_shards: false,
         })
     }
 }

@@ -220,6 +220,7 @@ impl Run {
 
     async fn play(&mut self, plan: &Plan) {
         self.cluster.slow_large_entries(KIB_APPLY_MS);
+        self.cluster.confirm_small_shards();
         for id in self.cluster.ids() {
             self.cluster.start(id);
         }
@@ -344,6 +345,7 @@ impl Run {
         self.wait_for("replicas are equal", PATIENCE, Run::settled).await;
         self.wait_for("no write is undecided", PATIENCE, Run::decided).await;
         self.watch.copies(&copies, &history);
+        self.check_confirmed_sizes();
         self.sleep_beside_silent_read_replica().await;
         self.lose_quiet_leader().await;
         self.check(&target, history, options.clients).await;
@@ -413,6 +415,21 @@ impl Run {
             let (shard, last) = (replica.group().id(), replica.reader().last_timestamp());
             if last.wall_ms() > limit_ms {
                 self.watch.report(format!("one wrong clock has given {shard} the timestamp {last}"));
+            }
+        }
+    }
+
+    /// No leader measures a confirmed size again, so it must be exact.
+    fn check_confirmed_sizes(&self) {
+        for replica in self.cluster.open().into_iter().flat_map(|(_, opened)| opened.registry.shards()) {
+            let row = replica.reader().row();
+            if row.is_size_confirmed
+                && let Ok(Some(measured)) = replica.reader().measure_at(&row, &row.descriptor.range)
+                && measured.size != row.size
+            {
+                let shard = row.descriptor.id;
+                self.watch
+                    .report(format!("{shard} has {:?}, but {:?} is confirmed", measured.size, row.size));
             }
         }
     }

@@ -49,14 +49,19 @@ const CONFIRMATION_MAX: Duration = Duration::from_secs(2);
 type Bounds = (ReplicaId, u64);
 
 /// Corrects the sizes of shards until the node stops.
-pub(crate) async fn correct(node: HostCell, stop: CancellationToken) -> TaskResult {
+pub(crate) async fn correct(
+    node: HostCell,
+    confirms_small_shards: bool,
+    stop: CancellationToken,
+) -> TaskResult {
+    let confirmed_keys_min = if confirms_small_shards { 0 } else { CONFIRMED_KEYS_MIN };
     let mut exact = BTreeMap::new();
     let mut sweep = Sweep::default();
     let rounds = async {
         loop {
             sleep(TICK).await;
             if let Ok(host) = node.get() {
-                correct_some(host, &mut exact, &mut sweep).await;
+                correct_some(host, confirmed_keys_min, &mut exact, &mut sweep).await;
             }
         }
     };
@@ -65,7 +70,12 @@ pub(crate) async fn correct(node: HostCell, stop: CancellationToken) -> TaskResu
 }
 
 /// `exact` has the replicas whose recorded size was right, each with the epoch of its bounds at that time.
-async fn correct_some(host: &Host, exact: &mut BTreeMap<ReplicaId, u64>, sweep: &mut Sweep) {
+async fn correct_some(
+    host: &Host,
+    confirmed_keys_min: u64,
+    exact: &mut BTreeMap<ReplicaId, u64>,
+    sweep: &mut Sweep,
+) {
     if host.disk.space.disk_space() == DiskSpace::Full {
         return;
     }
@@ -81,7 +91,7 @@ async fn correct_some(host: &Host, exact: &mut BTreeMap<ReplicaId, u64>, sweep: 
         if exact.get(&replica.group().replica()) != Some(&row.descriptor.epoch.bounds) {
             sweep.keep(&replica);
             unmeasured.push(replica);
-        } else if can_confirm && row.size.keys >= CONFIRMED_KEYS_MIN && row.frozen().is_none() {
+        } else if can_confirm && row.size.keys >= confirmed_keys_min && row.frozen().is_none() {
             unconfirmed.push((replica, row.descriptor.epoch));
         }
     }

@@ -64,6 +64,8 @@ pub struct Assembly {
     pub processors: Box<dyn FnMut() -> Option<Measurement> + Send + Sync>,
     /// Changes each report to placement. With it, a few keys of a simulation can stand for gigabytes.
     pub adjust_report: fn(&mut Report),
+    /// Whether leaders also confirm the sizes of small shards in the log. A simulation has no others.
+    pub confirms_small_shards: bool,
 }
 
 impl Assembly {
@@ -177,7 +179,7 @@ impl Assembly {
         tasks.spawn("writes to several shards", |stop| transactions::run(node.clone(), pending_writes, stop));
         tasks.spawn("undecided writes", |stop| transactions::recover(node.clone(), stop));
         tasks.spawn("expiring keys", |stop| expiry::run(node.clone(), stop));
-        tasks.spawn("sizes of shards", |stop| sizes::correct(node.clone(), stop));
+        tasks.spawn("sizes of shards", |stop| sizes::correct(node.clone(), self.confirms_small_shards, stop));
         tasks.spawn("sizes of old versions", |stop| sizes::measure_old_versions(node.clone(), stop));
         tasks.spawn("sizes of etcd keyspaces", |stop| {
             sizes::count_without_history(node.clone(), counter, stop)

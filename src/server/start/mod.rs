@@ -170,6 +170,7 @@ async fn open_node(
         readiness: servers.readiness.clone(),
         processors: Box::new(move || processors.measure()),
         adjust_report: |_| {},
+        confirms_small_shards: false,
     };
     let stores = assembly.open(&servers.node, tasks).await?;
     membership.introductions.report_acknowledgements(stores.registry.acknowledged_by());
