@@ -25,6 +25,9 @@ const ENGINE_FACTOR_MAX: u64 = 8;
 /// The disk space to plan, as in `docs/sizing.md`: a multiple of the keys and values, and a fixed part.
 const PLANNED_FACTOR: u64 = 4;
 const PLANNED_BYTES: u64 = 1 << 30;
+/// The room for the copy of a shard, which that page adds: another multiple, up to a limit.
+const COPY_FACTOR: u64 = 3;
+const COPY_BYTES_MAX: u64 = 12 << 30;
 const KEYSPACE_PERCENT_MAX: u64 = 90;
 
 pub(super) fn findings(seen: &Observations) -> Vec<Finding> {
@@ -129,8 +132,13 @@ fn advice_to_add_space(seen: &Observations, current_bytes: u64, has_foreign_file
          room. Deleting helps only if almost no keys stay, since the node must copy the rest.",
         if has_foreign_files { "Remove files of other programs, enlarge" } else { "Enlarge" },
         counted(full.count() as u64, "node"),
-        bytes(PLANNED_FACTOR * current_bytes + PLANNED_BYTES)
+        bytes(planned_disk_bytes(current_bytes))
     )
+}
+
+fn planned_disk_bytes(current_bytes: u64) -> u64 {
+    let copy_bytes = (COPY_FACTOR * current_bytes).min(COPY_BYTES_MAX);
+    PLANNED_FACTOR * current_bytes + PLANNED_BYTES + copy_bytes
 }
 
 /// The time until the disk is full, if that is soon: by the node's growth now, or by its forecast.

@@ -629,6 +629,18 @@ fn a_disk_without_room_for_a_merge_names_the_missing_space() {
 }
 
 #[test]
+fn the_advised_disk_has_room_for_the_copy_of_a_shard() {
+    for (data_mib, advised) in [(1_024, "8.00 GiB"), (10_240, "53.00 GiB")] {
+        let found = output(|round, _| {
+            round.placed().overview.shards[0].report.as_mut().unwrap().size.bytes = data_mib * MIB;
+            round.on(1).disk = Some(DiskParts::default());
+            round.on(1).refuses_puts = true;
+        });
+        assert!(found.contains(&format!("with {advised} of free disk space per node")), "{found}");
+    }
+}
+
+#[test]
 fn a_copy_that_has_not_fit_is_named() {
     let found = output(|round, _| round.on(2).groups_with_paused_copy = vec![SHARD.group()]);
     let summary = "1. beta cannot catch up in s1, because a copy has not fit on its disk.\n";
