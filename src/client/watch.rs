@@ -43,6 +43,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use quorate_api::error::{Advice, Error, Result};
 use quorate_api::wire::request::{KeyRequest, KeyResponse};
+use quorate_base::env::rng::Randomness;
 use quorate_base::env::tasks::spawn;
 use quorate_base::injected::is_injected;
 use quorate_base::types::read::WatchStart;
@@ -56,6 +57,12 @@ use part::{Part, PartState, PartUpdate, Reader, ScanCursor};
 pub const PROGRESS_DEFAULT: Duration = Duration::from_secs(60);
 /// How long a part retries after transient errors before it reports one.
 const REPORT_ERROR_AFTER: Duration = Duration::from_secs(10);
+/// Longest wait of a node for a version. After that, the request is sent again.
+const WAIT_MAX: Duration = Duration::from_secs(20);
+/// A watch shortens its [`Intervals`] by up to this fraction.
+const SPREAD_DIVISOR: u32 = 4;
+/// Shorter intervals stay as they are, so that none falls below [`AGE_MIN`].
+const SPREAD_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Shortest wait of a node for a version, while the resolved timestamp is needed soon.
 const WAIT_MIN: Duration = Duration::from_millis(20);
 /// The lowest age of a timestamp for which a request may ask.
@@ -77,7 +84,8 @@ pub struct WatchOptions {
     pub ranges: Vec<KeyRange>,
     /// Where the watch begins.
     pub start: WatchStart,
-    /// How often [`WatchBatch::resolved`] rises if some shards have no writes.
+    /// How often [`WatchBatch::resolved`] rises if some shards have no writes. A watch may choose an interval that is up to a
+    /// quarter shorter.
     pub progress: Duration,
 }
 
@@ -180,6 +188,31 @@ impl Goal {
     }
 }
 
+/// The intervals of a watch whose keys do not change.
+struct Intervals {
+    /// See [`WatchOptions::progress`].
+    progress: Duration,
+    /// After this time, a request is sent again.
+    wait: Duration,
+}
+
+impl Intervals {
+    /// Gives each watch intervals of its own. Otherwise watches that began together would always repeat their requests together,
+    /// and changes would queue behind those requests.
+    fn spread(progress: Duration) -> Intervals {
+        let wait = progress.min(WAIT_MAX);
+        if wait < SPREAD_INTERVAL_MIN {
+            return Intervals { progress, wait };
+        }
+
+        // Progress is noticed only at the end of a wait. So both shrink by one factor, and the wait keeps the whole
+        // milliseconds of the protocol.
+        let usual_ms = wait.as_millis() as u32;
+        let wait_ms = usual_ms - Randomness.below(u64::from(usual_ms / SPREAD_DIVISOR)) as u32;
+        Intervals { progress: progress / usual_ms * wait_ms, wait: Duration::from_millis(u64::from(wait_ms)) }
+    }
+}
+
 /// The end of a request.
 struct Answer {
     /// The number of its part.
@@ -191,7 +224,7 @@ struct Answer {
 
 struct Watch {
     source: Arc<dyn Source>,
-    progress: Duration,
+    intervals: Intervals,
     resolve: Resolve,
     /// One request for each of the `parts`.
     in_flight: FuturesUnordered<BoxFuture<'static, Answer>>,
@@ -220,7 +253,7 @@ impl Watch {
     fn start(source: Arc<dyn Source>, options: WatchOptions, resolve: Resolve) -> Watch {
         let mut watch = Watch {
             source,
-            progress: options.progress,
+            intervals: Intervals::spread(options.progress),
             resolve,
             in_flight: FuturesUnordered::new(),
             parts: BTreeMap::new(),
@@ -404,8 +437,9 @@ impl Watch {
     /// because a clock that is far ahead can make the goal unreachable for a long time.
     fn reader_for(&self, part: &Part) -> Reader {
         let source = Arc::clone(&self.source);
-        let progress = self.progress;
-        let wait_max = if part.failing_since.is_some() { progress.min(WAIT_AFTER_FAILURE) } else { progress };
+        let Intervals { progress, wait: idle_wait } = self.intervals;
+        let wait_max =
+            if part.failing_since.is_some() { idle_wait.min(WAIT_AFTER_FAILURE) } else { idle_wait };
         let bytes_max = self.page_bytes(part) as u32;
         let Some(goal) = self.goal else {
             return Reader { source, wait: wait_max, age_max: progress, bytes_max };
@@ -470,7 +504,7 @@ impl Watch {
     /// The timestamp up to which all parts are complete, if it has risen. Without changes or a goal, it is returned from time
     /// to time only: each idle shard would cause a message otherwise.
     fn newly_resolved(&mut self, has_changes: bool) -> Option<Timestamp> {
-        let is_due = self.last_progress.is_none_or(|last| last.elapsed() >= self.progress);
+        let is_due = self.last_progress.is_none_or(|last| last.elapsed() >= self.intervals.progress);
         if !has_changes && !is_due && self.goal.is_none() {
             return None;
         }
@@ -493,6 +527,9 @@ impl Watch {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
+    use futures::future::join_all;
     use quorate_api::wire::request::WatchShard;
     use quorate_base::types::read::WatchedShard;
 
@@ -510,7 +547,7 @@ mod tests {
             let (versions, up_to) = match asked.after {
                 Some(after) if is_busy && after < change.version && has_found => (vec![change], 60),
                 Some(after) if is_busy && after < change.version => (Vec::new(), 20),
-                _ if is_busy || asked.age_max < PROGRESS_DEFAULT => (Vec::new(), 60),
+                _ if is_busy || asked.age_max < PROGRESS_DEFAULT / 2 => (Vec::new(), 60),
                 _ => (Vec::new(), 20),
             };
             if versions.is_empty() {
@@ -534,6 +571,43 @@ mod tests {
         let mut batches = start(Arc::new(SlowSearch(began)), options);
         while batches.next().await.unwrap().unwrap().resolved < Some(Timestamp(50)) {}
         assert!(began.elapsed() < ORDER_WAIT_MAX, "{:?}", began.elapsed());
+    }
+
+    /// A shard in which only other keys change. Its timestamp counts the milliseconds since this time.
+    struct OtherKeysChange(Instant);
+
+    impl Source for OtherKeysChange {
+        fn ask(&self, request: KeyRequest, _: Option<Key>) -> BoxFuture<'static, Result<KeyResponse>> {
+            let KeyRequest::WatchShard(asked) = request else { panic!("{request:?}") };
+            let began = self.0;
+            async move {
+                sleep(asked.wait).await;
+                let up_to = Timestamp(1 + began.elapsed().as_millis() as u64);
+                Ok(KeyResponse::WatchShard(WatchedShard { versions: Vec::new(), up_to, end: None }))
+            }
+            .boxed()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn watches_that_begin_together_report_progress_at_different_times_and_none_is_late() {
+        for progress in [Duration::from_secs(5), WAIT_MAX, PROGRESS_DEFAULT] {
+            let began = Instant::now();
+            let watches = (0..100).map(|_| async move {
+                let options = WatchOptions { progress, ..WatchOptions::of(KeyRange::ALL) };
+                let mut batches = start(Arc::new(OtherKeysChange(began)), options);
+                // The first batch only says that the watch has begun.
+                batches.next().await.unwrap().unwrap();
+                batches.next().await.unwrap().unwrap();
+                began.elapsed()
+            });
+
+            let times = BTreeSet::from_iter(join_all(watches).await);
+            assert!(times.len() > 50, "{times:?}");
+
+            let expected = progress / 2..progress + 2 * WAIT_MIN;
+            assert!(times.iter().all(|time| expected.contains(time)), "{times:?}");
+        }
     }
 
     #[test]

@@ -13,8 +13,6 @@ use quorate_base::types::{Key, KeyRange, Timestamp};
 
 use super::Source;
 
-/// Longest wait of a node for a version. After that, the request is sent again.
-const WAIT_MAX: Duration = Duration::from_secs(20);
 /// The current keys of a shard are read at one timestamp for at most this time, because the history of the
 /// shard must still reach back to that timestamp afterwards.
 const SNAPSHOT_MAX: Duration = Duration::from_secs(60);
@@ -105,7 +103,7 @@ impl Reader {
             PartState::Divide(_) => (Some(Timestamp::MAX), Duration::ZERO),
             PartState::Begin(_) => (None, Duration::ZERO),
             PartState::Begun(after) => (Some(*after), Duration::ZERO),
-            PartState::Follow(after) => (Some(*after), self.wait.min(WAIT_MAX)),
+            PartState::Follow(after) => (Some(*after), self.wait),
         };
 
         let follow = WatchShard {
