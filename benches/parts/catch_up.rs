@@ -21,6 +21,9 @@ pub(crate) struct Args {
     /// The etcd program; without it, etcd is left out
     #[arg(long, value_name = "PATH")]
     etcd: Option<PathBuf>,
+    /// Also measure another build of Quorate
+    #[arg(long, value_name = "PATH")]
+    other_build: Option<PathBuf>,
     /// Number of keys, which all change before each watch. The default is more than a node of Quorate lists in memory
     #[arg(long, default_value_t = 300_000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
@@ -31,6 +34,10 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, directory: &Path) -> Result<(), Failed> {
     let setup = Setup { has_etcd_api: true, ..Setup::default() };
     let mut stores = vec![Store::start_quorate("Quorate", directory, &setup).await?];
+    if let Some(program) = args.other_build.clone() {
+        let other = Setup { program, has_etcd_api: true, ..Setup::default() };
+        stores.push(Store::start_quorate("the other build", directory, &other).await?);
+    }
     stores.extend(Store::maybe_start_etcd(args.etcd.as_deref(), directory, setup.nodes).await?);
 
     let contestants: Vec<_> = stores.iter().map(|store| Contestant::new(store, Way::Calls)).collect();
