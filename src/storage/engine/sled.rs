@@ -13,6 +13,7 @@
 //!   versions have shorter segments, where an index node full of the longest keys can become a blob. Such an
 //!   engine fails, and the next start copies it into longer segments (`open.rs`).
 //! - **Return of disk space.** sled's file hardly ever shrinks, so it is replaced by a copy (`rewritable.rs`).
+//! - **Short reads.** The kernel would read far more than the page that sled needs (`readahead.rs`).
 //! - **Detection of deadlocks.** A call that does not end is reported (`hang.rs`).
 //!
 //! sled's setting `mode` keeps its default value, because this version of sled stores the setting but does
@@ -21,6 +22,7 @@
 mod flush_count;
 mod garbage;
 mod open;
+mod readahead;
 mod rewritable;
 
 pub(super) use rewritable::RewritableSled;
@@ -41,12 +43,16 @@ use crate::engine::disk::DATABASE;
 use crate::engine::disk::{OpenError, Options, REMEDY, damaged, io_error};
 use crate::engine::hang::Calls;
 use crate::engine::sled::flush_count::FlushCount;
+use crate::engine::sled::readahead::Readahead;
 use crate::engine::{Batch, Engine, EngineError, Pair};
 
 #[allow(unsafe_code)]
 mod system {
-    //! Replaces the system function that sled calls to flush.
+    //! Replaces the system function that sled calls to flush, and borrows sled's open file.
 
+    use std::fs;
+    use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, RawFd};
+    use std::os::unix::fs::MetadataExt as _;
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use quorate_base::injected::is_injected;
@@ -73,6 +79,33 @@ mod system {
         // SAFETY: fdatasync accepts any number, and returns EBADF if it is not an open file.
         unsafe { libc::fdatasync(file) }
     }
+
+    /// The descriptor with which sled reads its file. sled does not show it.
+    pub(super) struct SledsFile {
+        descriptor: RawFd,
+        _database: sled::Db,
+    }
+
+    impl SledsFile {
+        /// `own` is the database's file. Besides sled's descriptor, the process must have no other one for it.
+        pub(super) fn find(database: &sled::Db, own: &fs::File) -> Option<SledsFile> {
+            let wanted = own.metadata().ok()?;
+            let descriptor = fs::read_dir("/proc/self/fd").ok()?.flatten().find_map(|entry| {
+                let descriptor: RawFd = entry.file_name().to_str()?.parse().ok()?;
+                let found = fs::metadata(entry.path()).ok()?;
+                let is_same_file = found.dev() == wanted.dev() && found.ino() == wanted.ino();
+                (is_same_file && descriptor != own.as_raw_fd()).then_some(descriptor)
+            })?;
+            Some(SledsFile { descriptor, _database: database.clone() })
+        }
+    }
+
+    impl AsFd for SledsFile {
+        fn as_fd(&self) -> BorrowedFd<'_> {
+            // SAFETY: sled closes its file only when the last handle of the database is dropped, and `self` has one.
+            unsafe { BorrowedFd::borrow_raw(self.descriptor) }
+        }
+    }
 }
 
 /// A write flushes after this many bytes of changes, to avoid a deadlock in sled.
@@ -92,6 +125,7 @@ const BLOCK_BYTES: u64 = 512;
 /// A sled database. Every call may block on the disk. After the first failure, all calls fail.
 pub struct SledEngine {
     database: sled::Db,
+    readahead: Arc<Readahead>,
     blobs: PathBuf,
     poisoned: AtomicBool,
     /// Locked during a flush.
@@ -100,7 +134,7 @@ pub struct SledEngine {
     dirty: AtomicBool,
     unflushed_bytes: AtomicUsize,
     calls: Arc<Calls>,
-    /// Declared after `database`, so that it is dropped later.
+    /// Declared after all handles of the database, so that it is dropped later.
     file: DatabaseFile,
 }
 
@@ -149,7 +183,9 @@ impl SledEngine {
     /// Opens the database in its own directory, which is created if it is missing.
     pub fn open(directory: &Path, options: &Options) -> Result<SledEngine, OpenError> {
         let (database, flush_count) = open::open(directory, options)?;
+        let file = DatabaseFile::open(directory)?;
         let engine = SledEngine {
+            readahead: Readahead::turn_off(system::SledsFile::find(&database, &file.0)),
             database,
             blobs: directory.join(BLOBS),
             poisoned: AtomicBool::new(false),
@@ -157,7 +193,7 @@ impl SledEngine {
             dirty: AtomicBool::new(true),
             unflushed_bytes: AtomicUsize::new(0),
             calls: Arc::default(),
-            file: DatabaseFile::open(directory)?,
+            file,
         };
         match engine.has_barrier() {
             Ok(true) => Ok(engine),
@@ -227,8 +263,11 @@ impl SledEngine {
         if let Err(error) = engine.check() {
             return Box::new(std::iter::once(Err(error)));
         }
+
         let pairs = engine.database.range(start..end);
+        let mut scan = engine.readahead.begin_scan();
         let owned = move |pair: sled::Result<(sled::IVec, sled::IVec)>| {
+            scan.count_pair();
             let (key, value) = pair.map_err(|error| engine.failed("scan", error))?;
             garbage::count(key.len() + value.len());
             Ok((key.to_vec(), value.to_vec()))

@@ -429,3 +429,32 @@ fn a_start_reads_the_files_from_the_disk() {
     }
     assert_eq!(sync_files(directory.path()).unwrap(), 20);
 }
+
+#[test]
+fn gets_read_little_more_than_their_pages_from_the_disk_also_after_a_long_scan() {
+    let key = |number: u32| [&b"key"[..], &number.to_be_bytes()].concat();
+    let directory = tempfile::tempdir().unwrap();
+    let engine = open(directory.path()).unwrap();
+    for first in (0..4_000).step_by(250) {
+        let changes = (first..first + 250).map(|number| (key(number), Some(vec![7; 1_000]))).collect();
+        engine.write_each(Batch { changes }).unwrap();
+    }
+    engine.flush().unwrap();
+    drop(engine);
+
+    let engine = open(directory.path()).unwrap();
+    assert_eq!(engine.scan(&key(0), &key(100), false).count(), 100);
+    sync_files(directory.path()).unwrap();
+
+    let before = bytes_read_by_thread();
+    for number in (200..4_000).step_by(200) {
+        assert!(engine.get(&key(number)).unwrap().is_some());
+    }
+    let bytes_per_get = (bytes_read_by_thread() - before) / 19;
+    assert!(bytes_per_get < 32 * 1024, "{bytes_per_get} bytes for a page of at most 16 values");
+}
+
+fn bytes_read_by_thread() -> u64 {
+    let counts = fs::read_to_string("/proc/thread-self/io").unwrap();
+    counts.lines().find_map(|line| line.strip_prefix("read_bytes: ")).unwrap().parse().unwrap()
+}
