@@ -46,7 +46,7 @@ use crate::access::rights::AuthorizedRequest;
 use crate::access::{audit, rights};
 use crate::admission::fair_use::Admitted;
 use crate::diagnostics::request_kind::{outcome_of, request_kind};
-use crate::health::space_driver::{while_disk_is_not_full, while_snapshot_fits};
+use crate::health::space_driver::{install_if_it_fits, while_disk_is_not_full};
 use crate::host::{ClusterView, Host, LocalReplicas};
 use crate::host_cell::HostCell;
 use crate::keys::key_requests::{has_changed, serve_authorized, serve_keys};
@@ -623,16 +623,9 @@ impl Service for HostCell {
     ) -> BoxFuture<'static, Result<Vote>> {
         let found = self.get().and_then(|host| {
             let group = host.replicas.registry.receiver(header.route)?;
-            let chunks =
-                while_snapshot_fits(Arc::clone(&host.disk.space), &group, &header, host.started, chunks)?;
-            Ok((group, chunks))
+            Ok(install_if_it_fits(Arc::clone(&host.disk.space), group, header, host.started, chunks))
         });
-
-        async move {
-            let (group, chunks) = found?;
-            group.install(header, chunks).await
-        }
-        .boxed()
+        async move { found?.await }.boxed()
     }
 
     fn disk_space(&self) -> Option<DiskSpace> {

@@ -126,10 +126,9 @@ impl Current {
         let mut encoded = Vec::new();
         for number in 0..row.chunk_count {
             let chunk = engine.get(&layout::placement_state(replica, number))?;
-            encoded
-                .extend(chunk.ok_or_else(|| {
-                    MachineError(format!("chunk {number} of placement's state is missing"))
-                })?);
+            encoded.extend(chunk.ok_or_else(|| {
+                MachineError::Failed(format!("chunk {number} of placement's state is missing"))
+            })?);
         }
         Ok(Some(Current {
             applied: Applied {
@@ -170,7 +169,7 @@ impl Current {
         if let Some(last) = last
             && entry.position.index != last.index + 1
         {
-            return Err(MachineError(format!(
+            return Err(MachineError::Failed(format!(
                 "entry {} does not follow the applied entry {last}",
                 entry.position
             )));
@@ -345,7 +344,7 @@ impl StateMachine for PlacementMachine {
         let before = self.reader().get();
         if applied.position < before.applied.position {
             let position = |applied: &Applied| applied.position.unwrap_or_default();
-            return Err(MachineError(format!(
+            return Err(MachineError::Failed(format!(
                 "snapshot at {} is older than the applied position {}; not installed",
                 position(&applied),
                 position(&before.applied)
@@ -397,12 +396,14 @@ struct Sink {
 impl SnapshotSink for Sink {
     fn chunk(&mut self, chunk: Bytes) -> Result<(), MachineError> {
         let opened = self.reader.open(chunk);
-        let (kind, payload) = opened.map_err(|error| MachineError(error.to_string()))?;
+        let (kind, payload) = opened.map_err(|error| MachineError::Failed(error.to_string()))?;
         match kind {
             FrameKind::Pairs if !self.is_complete => self.state.extend_from_slice(&payload),
             FrameKind::End if !self.is_complete => self.is_complete = true,
             FrameKind::Head | FrameKind::Pairs | FrameKind::End => {
-                return Err(MachineError("the chunks of placement's snapshot are out of order".to_owned()));
+                return Err(MachineError::Failed(
+                    "the chunks of placement's snapshot are out of order".to_owned(),
+                ));
             }
         }
         Ok(())
@@ -410,7 +411,7 @@ impl SnapshotSink for Sink {
 
     fn finish(self: Box<Self>) -> Result<Received, MachineError> {
         if !self.is_complete {
-            return Err(MachineError("the last chunk of placement's snapshot is missing".to_owned()));
+            return Err(MachineError::Failed("the last chunk of placement's snapshot is missing".to_owned()));
         }
         decode_state(&self.state)?;
         Ok(Received { slot: None, state: self.state.into(), hold: None })

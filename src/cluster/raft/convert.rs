@@ -146,10 +146,10 @@ fn encode_membership(membership: &openraft::Membership<ReplicaId, NodeId>) -> By
 fn decode_membership(bytes: &[u8]) -> Result<openraft::Membership<ReplicaId, NodeId>, MachineError> {
     let membership = Membership::decode(bytes)?;
     if membership.voters.iter().any(BTreeSet::is_empty) {
-        return Err(MachineError("decode a membership: a set of voters is empty".to_string()));
+        return Err(MachineError::Failed("decode a membership: a set of voters is empty".to_string()));
     }
     openraft::Membership::new(membership.voters, membership.nodes)
-        .map_err(|error| MachineError(format!("decode a membership: {error}")))
+        .map_err(|error| MachineError::Failed(format!("decode a membership: {error}")))
 }
 
 #[cfg(test)]

@@ -134,7 +134,10 @@ impl Group {
         header: SnapshotHeader,
         chunks: BoxStream<'static, Result<Bytes>>,
     ) -> Result<Vote> {
-        let machine_error = |error: MachineError| Error::Internal(format!("receive a snapshot: {error}"));
+        let machine_error = |error: MachineError| match error {
+            MachineError::Failed(reason) => Error::Internal(format!("receive a snapshot: {reason}")),
+            MachineError::NoSpace => Error::NoSpace { free_bytes: 0 },
+        };
         let hosted = Arc::clone(&self.inner.hosted);
         let mut sink: Box<dyn SnapshotSink> =
             offload(move || hosted.receiver().begin()).await.map_err(machine_error)?;

@@ -39,8 +39,9 @@ impl LocalReplicas for NoLocalReplicas {
     fn removed(&self, _replicas: Vec<ReplicaId>) {}
 
     fn fulfill(&self, prerequisite: Prerequisite) -> BoxFuture<'static, Result<(), MachineError>> {
-        let missing =
-            MachineError(format!("the entry needs {prerequisite}, which does not exist on this node"));
+        let missing = MachineError::Failed(format!(
+            "the entry needs {prerequisite}, which does not exist on this node"
+        ));
         async { Err(missing) }.boxed()
     }
 

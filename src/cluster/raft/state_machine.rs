@@ -150,7 +150,7 @@ impl HostedMachine {
         }
 
         self.on_machine(|machine| machine.quarantine_diverged())?;
-        Err(MachineError(format!(
+        Err(MachineError::Failed(format!(
             "a merge needs {prerequisite}, which this node has lost, as after a restore of its disk; the replica is rebuilt"
         )))
     }
@@ -161,8 +161,8 @@ impl HostedMachine {
         work: impl FnOnce(&mut dyn StateMachine) -> Result<T, MachineError>,
     ) -> Result<T, MachineError> {
         let outcome = catch_unwind(AssertUnwindSafe(|| work(machine.as_mut())));
-        let outcome =
-            outcome.unwrap_or_else(|panic| Err(MachineError(format!("panic: {}", panic_text(&panic)))));
+        let outcome = outcome
+            .unwrap_or_else(|panic| Err(MachineError::Failed(format!("panic: {}", panic_text(&panic)))));
         if let Err(error) = &outcome {
             (self.fail)(error.to_string());
             return outcome;
@@ -191,7 +191,9 @@ impl HostedMachine {
         self.backlog.record_work(began.elapsed());
 
         if answers.len() != batch.entries.len() && prerequisite.is_none() {
-            return Err(MachineError("the state machine returned fewer results than entries".to_string()));
+            return Err(MachineError::Failed(
+                "the state machine returned fewer results than entries".to_string(),
+            ));
         }
         metrics::applied(answers.len());
         // A caller that has its answer may read at once.

@@ -74,7 +74,7 @@ impl StoppedReplica {
     async fn read(&self, applied: Option<Position>, upto: Position) -> Result<Vec<LogEntry>, MachineError> {
         let failed = |why: String| {
             let id = self.log.id();
-            MachineError(format!("apply the log of {id} up to {upto}: {why}"))
+            MachineError::Failed(format!("apply the log of {id} up to {upto}: {why}"))
         };
         // An entry that is not in the log yet will never arrive, since the group is not running.
         let last = self.log.state().last;

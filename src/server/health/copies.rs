@@ -41,6 +41,18 @@ pub(crate) struct IncomingCopy {
     pub(crate) received_bytes: u64,
 }
 
+impl IncomingCopy {
+    /// Whether the copy may continue with this space.
+    pub(crate) fn fits(&self, spare_bytes: u64, disk_space: DiskSpace) -> bool {
+        let has_margin = match self.need {
+            Need::Optional => spare_bytes >= DiskState::margin_of_copy(self.received_bytes),
+            Need::Voter => spare_bytes > 0,
+            Need::Behind => true,
+        };
+        has_margin && disk_space != DiskSpace::Full
+    }
+}
+
 /// The last copy of each group that has not fit.
 #[derive(Debug, Default)]
 pub(crate) struct AbortedCopies(BTreeMap<GroupId, AbortedCopy>);
@@ -85,27 +97,11 @@ impl AbortedCopies {
         }
     }
 
-    /// Remembers the copy if it may not.
-    pub(crate) fn may_continue(
-        &mut self,
-        copy: IncomingCopy,
-        spare_bytes: u64,
-        disk_space: DiskSpace,
-        now: Duration,
-    ) -> bool {
-        let fits = match copy.need {
-            Need::Optional => spare_bytes >= DiskState::margin_of_copy(copy.received_bytes),
-            Need::Voter => spare_bytes > 0,
-            Need::Behind => true,
-        };
-        if fits && disk_space != DiskSpace::Full {
-            return true;
-        }
-
+    /// Remembers a copy that has not fit.
+    pub(crate) fn add(&mut self, copy: IncomingCopy, now: Duration) {
         let earlier = self.0.get(&copy.group).filter(|_| copy.need != Need::Optional);
         let pause = earlier.map_or(FIRST_PAUSE, |earlier| PAUSE_MAX.min(2 * earlier.pause));
         self.0.insert(copy.group, AbortedCopy { copy, ended_at: now, pause, refused_at: Some(now) });
-        false
     }
 
     /// The groups whose replica waits for more space, and for which placement does not choose another node.
@@ -132,14 +128,10 @@ mod tests {
 
     /// The bytes after which a copy onto 300 spare bytes ends.
     fn aborted_after(copies: &mut AbortedCopies, need: Need) -> Option<u64> {
-        (0..=300).find(|&received_bytes| {
-            !copies.may_continue(
-                IncomingCopy { received_bytes, ..copy(need, 300) },
-                300 - received_bytes,
-                DiskSpace::Enough,
-                NOW,
-            )
-        })
+        let mut states = (0..=300).map(|received_bytes| IncomingCopy { received_bytes, ..copy(need, 300) });
+        let aborted = states.find(|copy| !copy.fits(300 - copy.received_bytes, DiskSpace::Enough))?;
+        copies.add(aborted, NOW);
+        Some(aborted.received_bytes)
     }
 
     #[test]
@@ -170,8 +162,9 @@ mod tests {
         // sled has stored each byte three times.
         let behind = IncomingCopy { received_bytes: GIB, ..copy(Need::Behind, 3 * GIB) };
 
-        assert!(copies.may_continue(behind, 0, DiskSpace::Low, NOW));
-        assert!(!copies.may_continue(behind, 0, DiskSpace::Full, NOW));
+        assert!(behind.fits(0, DiskSpace::Low));
+        assert!(!behind.fits(0, DiskSpace::Full));
+        copies.add(behind, NOW);
         assert!(!copies.may_begin(copy(Need::Behind, 3 * GIB), NOW));
         assert_eq!(copies.paused(NOW), [behind.group]);
         assert!(copies.paused(REPEATED_WITHIN).is_empty(), "its leader no longer sends a copy");
@@ -186,7 +179,7 @@ mod tests {
         let first = IncomingCopy { received_bytes: 150, ..copy(Need::Behind, 300) };
         let second = IncomingCopy { group: ShardId(2).group(), ..first };
         for copy in [first, second] {
-            assert!(!copies.may_continue(copy, 0, DiskSpace::Full, NOW));
+            copies.add(copy, NOW);
         }
 
         assert!(copies.may_begin(first, FIRST_PAUSE));
@@ -203,7 +196,7 @@ mod tests {
         for minute in 0..1_000 {
             let now = Duration::from_secs(60 * minute);
             if copies.may_begin(behind, now) {
-                assert!(!copies.may_continue(behind, 0, DiskSpace::Full, now));
+                copies.add(behind, now);
                 attempts.push(minute);
             }
         }

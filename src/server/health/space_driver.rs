@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::future::ready;
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,7 +19,7 @@ use quorate_base::env::files::Files;
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::{TaskResult, TaskSet, offload};
 use quorate_base::telemetry::metrics;
-use quorate_base::types::log::{LogEntry, Payload};
+use quorate_base::types::log::{LogEntry, Payload, Vote};
 use quorate_base::types::node::DiskSpace;
 use quorate_base::types::{GroupId, NodeId};
 use quorate_cluster::node::members::member_list::Members;
@@ -171,18 +171,18 @@ pub(crate) fn while_disk_is_not_full(
     take(requests.boxed()).chain(end).boxed()
 }
 
-/// Passes the chunks of a snapshot within the limits of `copies.rs`. `started` is the start of the node.
-pub(crate) fn while_snapshot_fits(
+/// Receives and installs a snapshot within the limits of `copies.rs`. `started` is the start of the node.
+pub(crate) async fn install_if_it_fits(
     space: Arc<Space>,
-    group: &Group,
-    header: &SnapshotHeader,
+    group: Group,
+    header: SnapshotHeader,
     started: Instant,
     chunks: BoxStream<'static, Result<Bytes>>,
-) -> Result<BoxStream<'static, Result<Bytes>>> {
+) -> Result<Vote> {
     check_disk_space(&space, DiskSpace::Enough)?;
-    let mut copy = IncomingCopy {
+    let copy = IncomingCopy {
         group: group.id(),
-        need: need_of(group, header),
+        need: need_of(&group, &header),
         first_spare_bytes: space.spare_bytes(),
         received_bytes: 0,
     };
@@ -190,17 +190,38 @@ pub(crate) fn while_snapshot_fits(
         return Err(Error::NoSpace { free_bytes: space.free_bytes() });
     }
 
-    let checked = chunks.map(move |chunk| {
-        copy.received_bytes += chunk.as_ref().map_or(0, Bytes::len) as u64;
-        check_copy(&space, copy, started.elapsed())?;
-        chunk
-    });
+    let copy = Arc::new(Mutex::new(copy));
+    let chunks = while_copy_fits(Arc::clone(&space), Arc::clone(&copy), chunks);
+    let installed = group.install(header, chunks).await;
 
-    // The receiver reads ahead, and would check further chunks after a refusal.
-    let until_error = stream::try_unfold(checked, |mut rest| async {
-        Ok(rest.next().await.transpose()?.map(|chunk| (chunk, rest)))
-    });
-    Ok(until_error.boxed())
+    // fjall cannot use the reserved file for a copy, so it can find the disk full while the chunks still seem to fit.
+    let copy = *copy.locked();
+    let IncomingCopy { group, received_bytes, .. } = copy;
+    if matches!(installed, Err(Error::NoSpace { .. })) {
+        warn!(%group, received_bytes, "too little disk space for the copy of a shard; it is removed, and waits for more space");
+        space.aborted_copies.locked().add(copy, started.elapsed());
+    } else if installed.is_ok() {
+        info!(%group, received_bytes, "received a copy from the leader");
+    }
+    installed
+}
+
+/// Counts the chunks, and replaces them by an error when the copy has too little space.
+fn while_copy_fits(
+    space: Arc<Space>,
+    copy: Arc<Mutex<IncomingCopy>>,
+    chunks: BoxStream<'static, Result<Bytes>>,
+) -> BoxStream<'static, Result<Bytes>> {
+    let check = move |chunk: Result<Bytes>| {
+        let mut copy = copy.locked();
+        copy.received_bytes += chunk.as_ref().map_or(0, Bytes::len) as u64;
+        if copy.fits(space.spare_bytes(), space.disk_space()) {
+            chunk
+        } else {
+            Err(Error::NoSpace { free_bytes: space.free_bytes() })
+        }
+    };
+    chunks.map(check).boxed()
 }
 
 /// A membership that cannot be decoded fails later, when the snapshot is installed.
@@ -212,15 +233,4 @@ fn need_of(group: &Group, header: &SnapshotHeader) -> Need {
     let voters =
         Membership::decode(&header.membership).map(|membership| membership.voters).unwrap_or_default();
     if voters.iter().any(|set| set.contains(&header.route.to)) { Need::Voter } else { Need::Optional }
-}
-
-fn check_copy(space: &Space, copy: IncomingCopy, now: Duration) -> Result<()> {
-    let spare_bytes = space.spare_bytes();
-    if space.aborted_copies.locked().may_continue(copy, spare_bytes, space.disk_space(), now) {
-        return Ok(());
-    }
-
-    let IncomingCopy { group, received_bytes, .. } = copy;
-    warn!(%group, received_bytes, spare_bytes, "too little disk space for the copy of a shard; it is removed, and waits for more space");
-    Err(Error::NoSpace { free_bytes: space.free_bytes() })
 }

@@ -263,7 +263,7 @@ async fn new_versions(
     }
 
     let (reader, added) = (replica.reader().clone(), replica.reader().changes_added());
-    let all = offload(move || reader.expiring()).await.map_err(|error| Error::Internal(error.0))?;
+    let all = offload(move || reader.expiring()).await.map_err(|error| Error::Internal(error.to_string()))?;
     if all.is_empty() {
         return Ok((Vec::new(), added));
     }
@@ -351,7 +351,8 @@ async fn take_replaced(replica: &Replica, keys: &mut Vec<DueKey>) -> Result<Vec<
     let read = move || {
         asked.iter().map(|(key, version)| reader.is_current(key, *version)).collect::<Result<Vec<bool>, _>>()
     };
-    let mut are_current = offload(read).await.map_err(|error| Error::Internal(error.0))?.into_iter();
+    let mut are_current =
+        offload(read).await.map_err(|error| Error::Internal(error.to_string()))?.into_iter();
     Ok(keys.extract_if(.., |_| are_current.next() == Some(false)).collect())
 }
 

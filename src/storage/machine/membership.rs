@@ -41,7 +41,9 @@ impl Membership {
         let membership: Membership = value::decode("a membership", FORMAT, bytes)?;
         let mut voters = membership.voters.iter().flatten();
         match voters.find(|voter| !membership.nodes.contains_key(voter)) {
-            Some(voter) => Err(MachineError(format!("decode a membership: voter {voter} has no node"))),
+            Some(voter) => {
+                Err(MachineError::Failed(format!("decode a membership: voter {voter} has no node")))
+            }
             None => Ok(membership),
         }
     }

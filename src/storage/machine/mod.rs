@@ -17,6 +17,8 @@ use quorate_base::env::disk_reads::EarlyReads;
 use quorate_base::types::log::LogEntry;
 use quorate_base::types::{Position, ReplicaId, ShardId};
 
+use crate::engine::EngineError;
+
 pub use membership::Membership;
 
 /// Finds the reads with which applying these entries would wait for a slow disk. It does not block.
@@ -25,8 +27,13 @@ pub type FindEarlyReads = Box<dyn Fn(&[LogEntry]) -> EarlyReads + Send + Sync>;
 /// A failure of the engine or damaged stored data. It stops the replica: unlike a result, it does not occur
 /// on the other replicas, which may have applied the entry.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct MachineError(pub String);
+pub enum MachineError {
+    #[error("{0}")]
+    Failed(String),
+    /// The engine continues to work. While a snapshot is received, this ends only the snapshot.
+    #[error("{}", EngineError::NoSpace)]
+    NoSpace,
+}
 
 /// How far a replica has applied its log. Stored in the same batch as the data.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

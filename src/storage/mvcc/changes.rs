@@ -275,7 +275,7 @@ fn decoded<V: View + ?Sized>(
             let value = read_chunks(view, slot, key, version, chunks, bytes as usize)?;
             // It was collected meanwhile, or the engine is damaged. The caller finds out.
             let missing = || format!("a chunk of version {version} of key {} is missing", key.escape_ascii());
-            Some(value.ok_or_else(|| MachineError(missing()))?)
+            Some(value.ok_or_else(|| MachineError::Failed(missing()))?)
         }
     };
     Ok(KeyVersion { key: key.clone(), value, version, ttl })

@@ -45,18 +45,21 @@ use crate::machine::MachineError;
 
 impl From<EngineError> for MachineError {
     fn from(error: EngineError) -> MachineError {
-        MachineError(error.to_string())
+        match error {
+            EngineError::Failed(_) => MachineError::Failed(error.to_string()),
+            EngineError::NoSpace => MachineError::NoSpace,
+        }
     }
 }
 
 impl From<OrderedError> for MachineError {
     fn from(error: OrderedError) -> MachineError {
-        MachineError(error.to_string())
+        MachineError::Failed(error.to_string())
     }
 }
 
 impl From<ValueError> for MachineError {
     fn from(error: ValueError) -> MachineError {
-        MachineError(error.to_string())
+        MachineError::Failed(error.to_string())
     }
 }

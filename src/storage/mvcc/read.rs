@@ -249,7 +249,7 @@ fn resolve<V: View + ?Sized>(
         }
         // The version was collected meanwhile. It must not be found again.
         if incomplete == Some(timestamp) {
-            return Err(MachineError(format!(
+            return Err(MachineError::Failed(format!(
                 "a chunk of version {timestamp} of key {} is missing",
                 key.escape_ascii()
             )));

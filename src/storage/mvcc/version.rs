@@ -120,10 +120,10 @@ pub struct Header {
 impl Header {
     /// Decodes the start of a stored version.
     pub fn of(record: &[u8]) -> Result<Header, MachineError> {
-        let short = || MachineError("a stored version is incomplete".to_owned());
+        let short = || MachineError::Failed("a stored version is incomplete".to_owned());
         let (&[format, flags], mut rest) = record.split_first_chunk::<2>().ok_or_else(short)?;
         if format != FORMAT || flags & !KNOWN_FLAGS != 0 {
-            return Err(MachineError(format!(
+            return Err(MachineError::Failed(format!(
                 "a stored version has format {format} and flags {flags:#04x}; this program supports format \
                  {FORMAT} with flags {KNOWN_FLAGS:#04x}"
             )));
@@ -140,7 +140,7 @@ impl Header {
         if flags & TTL != 0 {
             let length = if flags & TTL_ORIGIN != 0 { TTL_WITH_ORIGIN_BYTES } else { TTL_BYTES };
             let stored = rest.split_off(..length).ok_or_else(short)?;
-            let invalid = || MachineError("a stored version has an invalid time to live".to_owned());
+            let invalid = || MachineError::Failed("a stored version has an invalid time to live".to_owned());
             ttl = Some(Ttl::from_bytes(stored).ok_or_else(invalid)?);
         }
         Ok(Header {
@@ -181,7 +181,7 @@ impl Header {
     fn chunks_and_bytes(&self, tail: &[u8]) -> Result<(u32, u32), MachineError> {
         let numbers: &[u8; 8] = tail
             .try_into()
-            .map_err(|_| MachineError("the record of a long value has a wrong length".to_owned()))?;
+            .map_err(|_| MachineError::Failed("the record of a long value has a wrong length".to_owned()))?;
         let both = u64::from_be_bytes(*numbers);
         Ok(((both >> 32) as u32, both as u32))
     }

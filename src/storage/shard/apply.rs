@@ -238,7 +238,9 @@ impl<'e> Applier<'e> {
         if let Some(last) = last
             && position.index != last.index + 1
         {
-            return Err(MachineError(format!("entry {position} does not follow the applied entry {last}")));
+            return Err(MachineError::Failed(format!(
+                "entry {position} does not follow the applied entry {last}"
+            )));
         }
         Ok(())
     }

@@ -178,7 +178,7 @@ impl Applier<'_> {
         let (ended, right, frozen) = match self.right_replica(absorb)? {
             RightReplica::Ready { replica, row, frozen } => (replica, row, frozen),
             RightReplica::Missing(need) => {
-                return Err(MachineError(format!("a merge was applied without {need}")));
+                return Err(MachineError::Failed(format!("a merge was applied without {need}")));
             }
         };
 
@@ -237,7 +237,7 @@ impl Applier<'_> {
             }
             _ if row.applied.position < Some(absorb.frozen) => Ok(RightReplica::Missing(prerequisite)),
             // The replica was unfrozen, so the left shard must have cancelled this attempt.
-            Some(_) | None => Err(MachineError(format!(
+            Some(_) | None => Err(MachineError::Failed(format!(
                 "{} is to be absorbed at {}, but {replica} was unfrozen",
                 absorb.right.id, absorb.frozen
             ))),

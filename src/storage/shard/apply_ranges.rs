@@ -102,7 +102,7 @@ impl Applier<'_> {
     ) -> Result<(), MachineError> {
         let KeyRange { start, end } = range.intersect(half);
         let Some(slot) = whole.slot_of(&start) else {
-            return Err(MachineError(format!("{range} is not in the shard")));
+            return Err(MachineError::Failed(format!("{range} is not in the shard")));
         };
 
         let KeyIntent { attempt, timestamp, first_key, request, .. } = intent.clone();

@@ -66,7 +66,7 @@ impl Applier<'_> {
             }
             WriteKind::Range { range, limit } => self.delete_range(write.id, timestamp, range, *limit),
             WriteKind::WithRanges { .. } => {
-                Err(MachineError("a write with ranges cannot be decoded from a log".to_owned()))
+                Err(MachineError::Failed("a write with ranges cannot be decoded from a log".to_owned()))
             }
         }
     }
@@ -492,7 +492,7 @@ impl Applier<'_> {
 
     pub(super) fn slot(&self, key: &Key) -> Result<Slot, MachineError> {
         self.row.slot_of(key).ok_or_else(|| {
-            MachineError(format!(
+            MachineError::Failed(format!(
                 "no slot range of the shard {} contains the key {}",
                 self.row.descriptor.range,
                 key.escape_ascii()

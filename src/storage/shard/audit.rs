@@ -140,7 +140,9 @@ fn check_version(
     let timestamp = version.author.timestamp;
     check_timestamp(timestamp, last)?;
     if stored_at.is_some_and(|at| at != timestamp) {
-        return Err(MachineError(format!("the version of {timestamp} is stored under another timestamp")));
+        return Err(MachineError::Failed(format!(
+            "the version of {timestamp} is stored under another timestamp"
+        )));
     }
     let Content::Chunked { chunks, bytes } = version.content else {
         return Ok(());
@@ -154,16 +156,18 @@ fn check_version(
     }
     match found == chunks && length == bytes as usize {
         true => Ok(()),
-        false => Err(MachineError(format!("found {found} of {chunks} chunks and {length} of {bytes} bytes"))),
+        false => Err(MachineError::Failed(format!(
+            "found {found} of {chunks} chunks and {length} of {bytes} bytes"
+        ))),
     }
 }
 
 fn check_timestamp(timestamp: Timestamp, last: Timestamp) -> Result<(), MachineError> {
     match timestamp <= last {
         true => Ok(()),
-        false => {
-            Err(MachineError(format!("the timestamp {timestamp} is above the last applied one, {last}")))
-        }
+        false => Err(MachineError::Failed(format!(
+            "the timestamp {timestamp} is above the last applied one, {last}"
+        ))),
     }
 }
 

@@ -262,9 +262,9 @@ impl Command {
     /// Decodes an entry. An error stops the replica: an older program cannot continue without the effects of
     /// the entry.
     pub fn decode(bytes: &[u8]) -> Result<Command, MachineError> {
-        let (header, body) = bytes
-            .split_at_checked(HEADER_BYTES)
-            .ok_or_else(|| MachineError(format!("{} bytes are too short for a command", bytes.len())))?;
+        let (header, body) = bytes.split_at_checked(HEADER_BYTES).ok_or_else(|| {
+            MachineError::Failed(format!("{} bytes are too short for a command", bytes.len()))
+        })?;
         let body = match (header[0], header[1]) {
             (
                 FORMAT,
@@ -328,7 +328,7 @@ fn decode_step(kind: u8, body: &[u8]) -> Result<Option<MergeStep>, ValueError> {
 }
 
 fn of_newer_program(format: u8, kind: u8) -> MachineError {
-    MachineError(format!(
+    MachineError::Failed(format!(
         "a command with format {format} and kind {kind} comes from a newer version; this one supports \
          format {FORMAT}, kinds {} to {} and {} to {}: upgrade this node",
         kind::WRITE,

@@ -538,12 +538,12 @@ impl StateMachine for ShardMachine {
         let slot = received
             .slot
             .map(Slot)
-            .ok_or_else(|| MachineError("a received snapshot has no slot".to_owned()))?;
+            .ok_or_else(|| MachineError::Failed("a received snapshot has no slot".to_owned()))?;
         let before = self.reader.row();
         let sent = Row::decode(&received.state)?;
         if sent.applied.position != applied.position || applied.position < before.applied.position {
             let position = |applied: &Applied| applied.position.unwrap_or_default();
-            return Err(MachineError(format!(
+            return Err(MachineError::Failed(format!(
                 "a snapshot at position {}, announced as {}, cannot replace the state at {}",
                 position(&sent.applied),
                 position(&applied),

@@ -76,7 +76,7 @@ impl Runs {
 
         // The library of the engine would panic.
         if key <= gathered.last_key {
-            return Err(MachineError(
+            return Err(MachineError::Failed(
                 "a received snapshot is invalid: its records are out of order".to_owned(),
             ));
         }

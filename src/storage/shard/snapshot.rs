@@ -118,7 +118,7 @@ impl SnapshotSource for Source {
     fn next(&mut self) -> Result<Option<Bytes>, MachineError> {
         // A quarantined replica may still be leader for a moment. It must not send its state.
         if self.reader.is_quarantined() {
-            return Err(MachineError("the replica is quarantined".to_owned()));
+            return Err(MachineError::Failed("the replica is quarantined".to_owned()));
         }
         match self.stage {
             Stage::Head => {
@@ -277,12 +277,12 @@ impl SnapshotSink for Sink {
 
 impl From<FrameError> for MachineError {
     fn from(error: FrameError) -> MachineError {
-        MachineError(error.to_string())
+        MachineError::Failed(error.to_string())
     }
 }
 
 fn wrong(reason: &str) -> MachineError {
-    MachineError(format!("a received snapshot is invalid: {reason}"))
+    MachineError::Failed(format!("a received snapshot is invalid: {reason}"))
 }
 
 /// About what a record adds to the size of the shard, or to the estimate of its old versions.

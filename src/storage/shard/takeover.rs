@@ -119,7 +119,8 @@ fn add_shard(
     let mut row = row_after(source, shard.descriptor.clone(), now);
     let mut overlay = Overlay::counting(engine, rolling_hash::hashed_key);
     for (key, value) in &shard.puts {
-        let outside = || MachineError(format!("the key {} is outside the new shard", key.escape_ascii()));
+        let outside =
+            || MachineError::Failed(format!("the key {} is outside the new shard", key.escape_ascii()));
         let current = Current::of(&overlay, row.slot_of(key).ok_or_else(outside)?, key)?;
         row.size = row.size.without(current.size()?).with(Size::of(key, value.len() as u64));
         let author = Author { timestamp: now, command: now, request: RequestId::default() };

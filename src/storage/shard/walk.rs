@@ -352,7 +352,7 @@ impl Walk {
             found += 1;
         }
         if found != chunks {
-            return Err(MachineError(format!(
+            return Err(MachineError::Failed(format!(
                 "found {found} of {chunks} chunks of the version {timestamp} of key {}",
                 key.escape_ascii()
             )));

@@ -142,7 +142,8 @@ impl ShardReader {
                 Ok(Some(next)) => Ok(Some(next)),
                 Ok(None) | Err(_) if after < oldest => Err(ReadError::TooOld { as_of: after, oldest }),
                 Ok(None) => {
-                    Err(MachineError("a version in the list of recent changes is missing".to_owned()).into())
+                    Err(MachineError::Failed("a version in the list of recent changes is missing".to_owned())
+                        .into())
                 }
                 Err(error) => Err(error.into()),
             };

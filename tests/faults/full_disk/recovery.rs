@@ -58,6 +58,42 @@ async fn wait_space_returned(rig: &Rig, node: usize, free_bytes: u64) {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_that_fills_the_disk_of_fjall_pauses_until_there_is_more_space() {
+    let Some(SmallDisks { rig, disks, .. }) = &mut start(3, FJALL, SMALL_DISK).await else {
+        return;
+    };
+    let leader = rig.leader().await;
+    let behind = (leader + 1) % 3;
+    rig.processes.kill(behind).unwrap();
+
+    // More entries than the log keeps, and more bytes than the disk will have free.
+    let kv = Kv::new(rig.client(&[leader]));
+    let value = large_value();
+    for number in 0..200 {
+        let value = if number < 60 { value.clone() } else { Bytes::new() };
+        let options = WriteOptions { deadline: Some(READY), ..WriteOptions::default() };
+        kv.put(Bytes::from(format!("key{number}")), value, options).await.unwrap();
+    }
+    for node in [leader, (leader + 2) % 3] {
+        until("the log is short", async || {
+            support::shard(&node_status(&rig.nodes[node]).await).purged_index > 60
+        })
+        .await;
+    }
+
+    disks.fill_up_to(behind, 44);
+    rig.processes.start(behind).unwrap();
+    until("doctor names the paused copy", async || {
+        support::doctor::report(&rig.endpoints(), "").await.to_string().contains("paused_copy")
+    })
+    .await;
+
+    disks.free_space(behind);
+    wait_caught_up(rig).await;
+    assert_eq!(rig.processes.log(behind).matches("too little disk space for the copy").count(), 1);
+}
+
 async fn a_single_node_returns_the_space_of_old_versions(engine: &str) {
     let Some(SmallDisks { rig, disks, .. }) = &start(1, engine, &[]).await else {
         return;

@@ -71,7 +71,7 @@ impl MergePreparer {
 
     async fn prepare(self: Arc<Self>, need: Prerequisite) -> Result<(), MachineError> {
         let Some(replica) = need.replica else {
-            return Err(MachineError(format!("no replica on this node can provide {need}")));
+            return Err(MachineError::Failed(format!("no replica on this node can provide {need}")));
         };
         info!(%replica, shard = %need.shard, position = %need.position, "preparing replica to be absorbed");
         self.pass_readers_to_the_left(need.shard);
@@ -113,7 +113,7 @@ impl MergePreparer {
     /// Opens the state of a replica that is not running and will never run.
     async fn open_stopped(self: &Arc<Self>, replica: ReplicaId) -> Result<StoppedReplica, MachineError> {
         let log = self.stores.wal.log(replica);
-        let log = log.ok_or_else(|| MachineError(format!("{replica} has no log here")))?;
+        let log = log.ok_or_else(|| MachineError::Failed(format!("{replica} has no log here")))?;
         let machine = self.with_row(replica).await?;
         let local_replicas: Arc<dyn LocalReplicas> = self.this();
         let callbacks = (Arc::clone(&self.flush), Arc::clone(&self.fail));
@@ -135,7 +135,7 @@ impl MergePreparer {
                 return Ok(machine);
             }
             if self.stores.wal.log(replica).is_none() {
-                return Err(MachineError(format!("{replica} has ended without a row")));
+                return Err(MachineError::Failed(format!("{replica} has ended without a row")));
             }
             let changed = changes.changed().await;
             changed.expect("the registry owns the sender");

@@ -17,6 +17,6 @@ pub fn read_failed(error: ReadError, group: GroupId) -> Error {
         ReadError::NotYet { .. } | ReadError::Undecided | ReadError::Quarantined | ReadError::Frozen => {
             Error::unavailable(group, error)
         }
-        ReadError::Machine(error) => Error::Internal(error.0),
+        ReadError::Machine(error) => Error::Internal(error.to_string()),
     }
 }

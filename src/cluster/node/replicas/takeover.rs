@@ -129,5 +129,7 @@ fn within<'a>(etcd: &'a [Keyspace], shard: &ShardDescriptor) -> impl Iterator<It
 
 /// The replica is stopped already, so the node ends. Its next start opens the replica again.
 fn changed(replica: ReplicaId) -> MachineError {
-    MachineError(format!("{replica} has changed during the recovery; start the node and repeat the recovery"))
+    MachineError::Failed(format!(
+        "{replica} has changed during the recovery; start the node and repeat the recovery"
+    ))
 }

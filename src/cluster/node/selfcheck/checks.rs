@@ -152,7 +152,7 @@ impl Checks {
         let engine = Arc::clone(&self.engine);
         offload(move || quarantine::mark(engine.as_ref(), quarantined))
             .await
-            .map_err(|error| Error::Internal(error.0))
+            .map_err(|error| Error::Internal(error.to_string()))
     }
 
     /// The quarantined replicas of this node. Some may have been destroyed already.

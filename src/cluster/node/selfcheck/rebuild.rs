@@ -101,7 +101,7 @@ impl SelfCheck {
 
     async fn remove_mark(&self, marked: ReplicaId) -> Result<()> {
         let forgotten = self.checks.remove_mark(marked).await;
-        forgotten.map_err(|error| Error::Internal(error.0))
+        forgotten.map_err(|error| Error::Internal(error.to_string()))
     }
 
     /// Transfers the leadership, then has the replica removed from its group. `orphans.rs` destroys it

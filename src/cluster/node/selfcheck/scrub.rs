@@ -173,7 +173,7 @@ impl SelfCheck {
             }
             Err(ReadError::Machine(error)) => {
                 self.handle_unreadable_here(replica, &error).await;
-                Err(Error::Internal(error.0))
+                Err(Error::Internal(error.to_string()))
             }
             Err(error) => Err(read_failed(error, replica.group().id())),
         }
