@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -37,8 +38,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Checks the disk space of this node and the others ten times a second, maintains the reserved file, and
-/// transfers leadership while this node is low on space.
-pub(crate) fn watch(
+/// transfers leadership while this node is low on space. Returns after the first check, since the space counts as unlimited
+/// until then.
+pub(crate) async fn watch(
     stores: &Stores,
     (files, path): (Arc<dyn Files>, PathBuf),
     space: Arc<Space>,
@@ -49,7 +51,9 @@ pub(crate) fn watch(
     let (engine, wal, checkpoints) = (stores.engine(), stores.wal(), stores.checkpoints.clone());
     let registry = Arc::clone(&stores.registry);
     let (members, channel) = (Arc::clone(members), Arc::clone(channel));
+    let (checked, first_check) = oneshot::channel();
     tasks.spawn("space", move |stop: CancellationToken| async move {
+        let mut checked = Some(checked);
         let mut ticks = interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut last_asked, mut next) = (BTreeMap::new(), Instant::now());
@@ -71,6 +75,10 @@ pub(crate) fn watch(
             space.set_capacity(capacity);
             checkpoints.set_spare_disk_bytes(space.spare_bytes());
             metrics::free_space(space.free_bytes());
+            if let Some(checked) = checked.take() {
+                let _ = checked.send(());
+            }
+
             let other_nodes = members.list().into_iter().map(|member| member.id);
             let other_nodes: Vec<_> = other_nodes.filter(|node| *node != this_node).collect();
             let lacks = |node: &NodeId| {
@@ -88,6 +96,9 @@ pub(crate) fn watch(
         }
         TaskResult::Ok(())
     });
+
+    // If the check fails, its task ends the node.
+    let _ = first_check.await;
 }
 
 fn log_change(before: DiskSpace, space: &Space) {

@@ -74,7 +74,7 @@ impl Assembly {
     pub async fn open(self, node: &HostCell, tasks: &mut TaskSet) -> Result<Stores, BootError> {
         let space = Arc::new(self.space);
         let base = Base::open(self.boot, self.identity, self.members, space, tasks).await?;
-        let disk_full_in = base.watch_disk(tasks);
+        let disk_full_in = base.watch_disk(tasks).await;
         let placement = base.start_placement(self.requires_users, tasks);
         let (latest, report) = watch::channel(None);
         let fitness = base.watch_fitness(self.readiness.clone(), report.clone(), tasks);

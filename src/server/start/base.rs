@@ -121,7 +121,7 @@ impl Base {
     }
 
     /// Returns the time until the disk is full.
-    pub(super) fn watch_disk(&self, tasks: &mut TaskSet) -> watch::Receiver<Option<Duration>> {
+    pub(super) async fn watch_disk(&self, tasks: &mut TaskSet) -> watch::Receiver<Option<Duration>> {
         let (full_in, disk_full_in) = watch::channel(None);
         let (location, sampled) =
             ((Arc::clone(&self.files), self.directory.clone()), Arc::clone(&self.space));
@@ -135,7 +135,8 @@ impl Base {
             others,
             self.identity.node,
             tasks,
-        );
+        )
+        .await;
         disk_full_in
     }
 
