@@ -8,15 +8,16 @@
 //! | readiness | `health/readiness.rs`, `health/startup.rs`, `health/readiness_state.rs` | `readiness/` |
 //! | rewrites of the engine | `health/rewrites.rs`, `health/defrags.rs` | `rewrite_driver.rs` |
 //! | writes of etcd clients | `etcd_jobs.rs` | `etcd/writers.rs` |
-//! | writes to several shards | `transaction_jobs.rs` | `keys/transactions/` |
+//! | writes to several shards | `entrance.rs`, `pending_write.rs`, `transaction_jobs.rs` | `keys/transactions/` |
 
 pub mod access;
 pub mod health;
 pub mod memory;
 pub mod etcd_jobs;
-pub mod windows;
-pub mod transaction_jobs;
 pub mod admission;
+pub mod entrance;
+pub mod pending_write;
+pub mod transaction_jobs;
 pub mod diagnostics;
 pub mod host;
 pub mod host_cell;

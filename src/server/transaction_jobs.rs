@@ -2,22 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
 
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use quorate_api::error::{Error, Result};
 use quorate_base::env::sync::Locked;
-use quorate_base::types::request::{Answered, Write, WriteAnswer};
+use quorate_base::types::request::Write;
 use quorate_base::types::transaction::Attempt;
 use quorate_base::types::{RequestId, ShardId};
 use quorate_cluster::node::replicas::replica::Replica;
 
-use crate::windows::Windows;
+use crate::entrance::Entrance;
+use crate::pending_write::{Caller, PendingWrite, WriteResult, stopping};
 
-/// Full: the write is rejected as Overloaded.
-const WRITES_WAITING_MAX: usize = 1_000;
+/// Writes whose task has not been started yet. Full: a further one waits.
+const UNSTARTED_MAX: usize = 1_024;
 
 /// The writes that this node coordinates. Clones share them.
 #[derive(Clone)]
@@ -26,7 +25,7 @@ pub struct Transactions {
     /// The writes that wait or are being coordinated.
     pending: Arc<Mutex<Pending>>,
     running: Arc<Mutex<Running>>,
-    pub windows: Windows,
+    pub entrance: Entrance,
 }
 
 #[derive(Default)]
@@ -36,9 +35,6 @@ struct Pending {
     sweep_at: usize,
 }
 
-/// `None` until the write has a result.
-type Answer = Option<Result<(WriteAnswer, Answered)>>;
-
 /// The attempts that may still commit.
 #[derive(Default)]
 struct Running {
@@ -46,56 +42,39 @@ struct Running {
     attempts: BTreeSet<Attempt>,
 }
 
-/// A write that waits for its answer.
-pub struct PendingWrite {
-    pub write: Write,
-    /// The end of the first caller's time.
-    pub until: Instant,
-    /// Takes the answer to all callers.
-    pub answer: watch::Sender<Answer>,
-}
-
 impl Transactions {
-    /// Creates the queue, and the receiver for the task that serves it.
-    pub fn new() -> (Transactions, mpsc::Receiver<Arc<PendingWrite>>) {
-        let (writes, waiting) = mpsc::channel(WRITES_WAITING_MAX);
-        (
-            Transactions {
-                writes,
-                pending: Arc::default(),
-                running: Arc::default(),
-                windows: Windows::default(),
-            },
-            waiting,
-        )
+    /// Creates them, and the receiver for the task that starts each write. `budget_bytes` is the memory for requests.
+    pub fn new(budget_bytes: usize) -> (Transactions, mpsc::Receiver<Arc<PendingWrite>>) {
+        let (writes, unstarted) = mpsc::channel(UNSTARTED_MAX);
+        let entrance = Entrance::new(budget_bytes);
+        (Transactions { writes, pending: Arc::default(), running: Arc::default(), entrance }, unstarted)
     }
 
     /// Writes to several shards, if this node leads the first one. The write continues if the call is dropped, because
     /// its intents must be removed.
-    pub async fn write(&self, write: Write, until: Instant) -> Result<(WriteAnswer, Answered)> {
-        let request = write.id;
-        let mut answered = self.join_or_enqueue(write, until)?;
-        let answer = answered.wait_for(Option::is_some).await.ok().and_then(|answer| Option::clone(&answer));
-        answer.unwrap_or_else(|| Err(Error::Unknown { request, reason: "the node is stopping".to_owned() }))
+    pub async fn write(&self, write: Write, until: Instant) -> WriteResult {
+        let start = self.writes.reserve().await.map_err(|_| stopping(write.id))?;
+        self.join_or_start(write, until, start).wait().await
     }
 
     /// A repetition waits for the write that is in progress. Steps of its own would double the work of shards that are slow.
-    fn join_or_enqueue(&self, write: Write, until: Instant) -> Result<watch::Receiver<Answer>> {
-        let (request, mut pending) = (write.id, self.pending.locked());
+    fn join_or_start(&self, write: Write, until: Instant, start: mpsc::Permit<Arc<PendingWrite>>) -> Caller {
+        let mut pending = self.pending.locked();
         if pending.writes.len() >= pending.sweep_at {
             pending.writes.retain(|_, write| write.strong_count() > 0);
             pending.sweep_at = 2 * pending.writes.len();
         }
-        if let Some(same) =
-            pending.writes.get(&request).and_then(Weak::upgrade).filter(|it| it.write == write)
-        {
-            return Ok(same.answer.subscribe());
+
+        let running = pending.writes.get(&write.id).and_then(Weak::upgrade);
+        if let Some(same) = running.filter(|running| running.write == write) {
+            return same.add_caller(until);
         }
-        let (answer, answered) = watch::channel(None);
-        let new = Arc::new(PendingWrite { write, until, answer });
-        pending.writes.insert(request, Arc::downgrade(&new));
-        self.writes.try_send(new).map_err(|_| overloaded())?;
-        Ok(answered)
+
+        let new = Arc::new(PendingWrite::new(write, until));
+        pending.writes.insert(new.write.id, Arc::downgrade(&new));
+        let caller = new.add_caller(until);
+        start.send(new);
+        caller
     }
 
     /// Begins an attempt in the first shard, in the present term of its leader.
@@ -122,14 +101,6 @@ impl Transactions {
     /// Forgets attempts whose result was never known, after their term has ended.
     pub fn retain(&self, is_in_term: impl Fn(Attempt) -> bool) {
         self.running.locked().attempts.retain(|attempt| is_in_term(*attempt));
-    }
-}
-
-/// The error for a write that has found no turn. It had no effect.
-pub fn overloaded() -> Error {
-    Error::Overloaded {
-        queue: "writes to several shards".to_owned(),
-        retry_after: Duration::from_millis(100),
     }
 }
 

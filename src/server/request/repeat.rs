@@ -16,6 +16,9 @@ use crate::request::context::Context;
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// Maximum pause between two attempts, so that a new leader is found quickly.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// A write is not repeated in this last part of its time, or in the last eighth if that is less. Even a quick refusal could arrive
+/// too late, and the outcome would be unknown.
+const WRITE_RESERVE_MAX: Duration = Duration::from_millis(250);
 
 /// What another attempt would mean.
 #[derive(Debug, Clone, Copy)]
@@ -40,6 +43,11 @@ pub(crate) async fn repeat<T, Attempt>(
 where
     Attempt: Future<Output = Result<T>>,
 {
+    let reserve = match request {
+        Repeatable::Write(_) => WRITE_RESERVE_MAX.min(context.left() / 8),
+        Repeatable::Read | Repeatable::Change => Duration::ZERO,
+    };
+
     let mut lost = pin!(lost);
     let mut may_have_happened = false;
     loop {
@@ -59,7 +67,7 @@ where
         may_have_happened |= retry::may_have_happened(&error);
         let is_repeatable = matches!(request, Repeatable::Write(_)) || error.effect() == Effect::None;
         // Without time for another attempt, the error is more specific than a timeout.
-        let pause = pause_after(&error).filter(|pause| is_repeatable && *pause < context.left());
+        let pause = pause_after(&error).filter(|pause| is_repeatable && *pause + reserve < context.left());
         let Some(pause) = pause else {
             return Err(final_error(request, error, may_have_happened));
         };

@@ -109,7 +109,7 @@ impl Assembly {
         }
         let survivor = base.start_survivor(self.member.clone(), self.formed.clone(), tasks);
         let (etcd, etcd_jobs) = WriterQueue::new();
-        let (transactions, pending_writes) = Transactions::new();
+        let (transactions, pending_writes) = Transactions::new(node.budgets.requests.limit_bytes());
         let Base {
             identity,
             members,

@@ -67,8 +67,8 @@ impl Replica {
     ///
     /// # Errors
     /// `Unavailable` if that takes too long.
-    pub async fn wait_for_keys(&self, claim: &Claim, until: Instant) -> Result<()> {
-        self.wait_until(DECISION_MAX.min(half_left(until)), || self.may_begin(claim)).await
+    pub async fn wait_for_keys(&self, claim: &Claim) -> Result<()> {
+        self.wait_until(DECISION_MAX, || self.may_begin(claim)).await
     }
 
     /// Whether [`Replica::wait_for_keys`] would return at once.
@@ -101,7 +101,7 @@ impl Replica {
         let is_costly = may_wait && step.is_large();
         let wait_max = if is_costly { half_left(until) } else { PREPARE_WAIT.min(half_left(until)) };
         let wait_end = Instant::now() + wait_max;
-        // Other writes wait for a stuck intent at their coordinator, without a place in its window and without intents elsewhere.
+        // Other writes wait for a stuck intent at their coordinator, without a place in its queue and without intents elsewhere.
         let stuck_wait_max =
             if is_costly || is_injected("stuck-write-keeps-place") { wait_max } else { Duration::ZERO };
         self.wait_until(stuck_wait_max, || !self.is_stuck(&claim)).await?;

@@ -7,8 +7,8 @@
 //! A write with conditions on ranges protects them and looks at them before that, see `ranges.rs`. It begins with the reads of
 //! `precheck.rs`, and so does a write that has waited for another one.
 //!
-//! Under overload, an attempt first waits for its turn: see `windows.rs`. An intent whose first shard is lost refuses the attempt
-//! at once. The write then waits between its attempts, where it has no place in a window.
+//! Under overload, an attempt first waits for its turn: see `entrance.rs`. It has no place there while it waits for keys of the
+//! first shard, or between attempts. The time of its callers ends no step: see `pending_write.rs`.
 //!
 //! The client gets its answer after the commit. Afterwards the intents become versions. If that fails, `recovery.rs` does
 //! it. While the version is ahead of the clock, the answer waits for that: see [`coordinate`].
@@ -28,7 +28,7 @@ use quorate_base::hlc::OBSERVE_AHEAD_MS_MAX;
 use quorate_base::injected::is_injected;
 use quorate_base::telemetry::{metrics, traffic};
 use quorate_base::types::key::KEY_BYTES_MAX;
-use quorate_base::types::request::{Answered, Write, WriteAnswer, WriteOutcome};
+use quorate_base::types::request::{Write, WriteOutcome};
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::transaction::{
     Attempt, Commit, Elsewhere, Finish, Forget, Part, Prepare, Protect, Step, StepOutcome,
@@ -40,20 +40,17 @@ use quorate_cluster::node::replicas::reservations::{Claim, Reserved};
 use quorate_cluster::node::replicas::write_delays::is_delay;
 use quorate_storage::shard::transaction::{Divided, range_of};
 
+use crate::entrance::{Arrival, Place, Round};
 use crate::host::Host;
 use crate::host_cell::HostCell;
 use crate::keys::transactions::calls::{send_intents, send_step};
 use crate::keys::transactions::precheck;
 use crate::keys::transactions::ranges::{self, Seen};
-use crate::transaction_jobs::{PendingWrite, RunningAttempt, overloaded};
-use crate::windows::Place;
+use crate::pending_write::{PendingWrite, WriteResult};
+use crate::transaction_jobs::RunningAttempt;
 
-/// The minimum timeout of a step in a shard that is slow but answers. It can outlast the caller's deadline, which covers only
-/// one call. The caller's retry then finds the write in progress, instead of beginning again.
-const SLOW_STEP_TIME: Duration = Duration::from_secs(8);
-/// `SLOW_STEP_TIME` applies only if the caller has this much time left. With less, the caller could not learn that a shard is
-/// silent, so it gets a refusal before its deadline instead.
-const PATIENT_FROM: Duration = Duration::from_millis(1_600);
+/// The time limit of a step in a shard that is slow but answers. A silent shard ends it sooner.
+const STEP_MAX: Duration = Duration::from_secs(8);
 /// How long the coordinator tries to remove the intents of an attempt whose shards have all answered. Then `recovery.rs` continues. With
 /// less, a busy shard would keep the intents of a blocked attempt, and these would block the next one.
 const FINISH_MAX: Duration = Duration::from_secs(2);
@@ -73,38 +70,35 @@ const AHEAD_MS_MAX: u64 = 1_000;
 /// They learn the version only then. If it is ahead of the clocks, they could give a lower one to a write that begins after the
 /// answer, and a read between the two versions would show only the later write. So such a write is finished first.
 pub(super) async fn coordinate(node: HostCell, pending: Arc<PendingWrite>) {
-    let PendingWrite { write, until, answer } = &*pending;
     let Ok(host) = node.get() else {
         return;
     };
 
-    let coordinator = Coordinator { host, write, until: *until };
-    let (result, unfinished) = coordinator.run(|| answer.is_closed()).await;
+    let coordinator = Coordinator { host, write: &pending.write, pending: &pending };
+    let (result, unfinished) = coordinator.run().await;
 
     let version = unfinished.as_ref().and_then(|unfinished| unfinished.committed);
     let is_ahead = version.is_some_and(|version| version.wall_ms() > host.clock.wall_ms());
     let mut finishing = pin!(maybe_done(async {
         if let Some(unfinished) = unfinished {
             // Giving up on a slow shard would free the place for a new write, and leave the intents to more costly steps.
-            unfinished.finish(host, SLOW_STEP_TIME).await;
+            unfinished.finish(host, STEP_MAX).await;
         }
     }));
     if is_ahead && !is_injected("answer-ahead-of-other-shards") {
-        let wait_max = FINISH_MAX.min(until.saturating_duration_since(Instant::now()) / 2);
+        let wait_max = FINISH_MAX.min(pending.time_left() / 2);
         let _ = timeout(wait_max, finishing.as_mut()).await;
     }
 
     // A caller that has given up repeats the write with the same id.
-    answer.send_replace(Some(result));
+    pending.answer(result);
     finishing.await;
 }
-
-type WriteResult = Result<(WriteAnswer, Answered)>;
 
 struct Coordinator<'a> {
     host: &'a Host,
     write: &'a Write,
-    until: Instant,
+    pending: &'a PendingWrite,
 }
 
 /// How an attempt has ended.
@@ -127,8 +121,6 @@ struct AttemptPlan {
     divided: Divided,
     /// The parts of its ranges.
     ranges: Vec<KeyRange>,
-    /// Whether its steps may outlast the caller's deadline.
-    is_patient: bool,
 }
 
 /// An attempt that may send its steps now.
@@ -155,19 +147,18 @@ impl From<(Error, Key)> for AttemptOutcome {
 }
 
 impl Coordinator<'_> {
-    async fn run(&self, is_abandoned: impl Fn() -> bool) -> (WriteResult, Option<UnfinishedAttempt>) {
+    async fn run(&self) -> (WriteResult, Option<UnfinishedAttempt>) {
         let mut pause_max = PAUSE_FIRST;
+        let mut round = Round::First;
         // A shard that has failed is asked before the others, or each attempt would block keys in healthy shards.
         let mut suspect = None;
         let mut reserved = None;
         loop {
             let began = Instant::now();
-            let error = match self.attempt(suspect.take(), &mut reserved).await {
+            let error = match self.attempt(round, suspect.take(), &mut reserved).await {
                 AttemptOutcome::Decided(result, unfinished) => return (result, Some(unfinished)),
                 AttemptOutcome::Refused(error) => return (Err(error), None),
-                AttemptOutcome::Blocked => {
-                    Error::unavailable("a key of the write", "other writes use it all the time")
-                }
+                AttemptOutcome::Blocked => busy_key(),
                 AttemptOutcome::Failed(error, key) => {
                     suspect = Some(key);
                     reserved = None;
@@ -176,25 +167,42 @@ impl Coordinator<'_> {
             };
 
             let pause = if is_undecided(&error) {
-                PAUSE_STUCK.min(self.until.saturating_duration_since(began) / 2)
+                PAUSE_STUCK
             } else {
                 pause_max.mul_f64(Randomness.below(1_000) as f64 / 1_000.0)
             };
             pause_max = (pause_max * 2).min(PAUSE_MAX);
-            if is_abandoned() || Instant::now() + pause + PAUSE_MAX >= self.until {
-                return (Err(error), None);
-            }
+            round = if is_injected("repeated-write-takes-first-places") { round } else { Round::Repeated };
 
             debug!(%error, ?pause, "write to several shards repeated after a pause");
+            self.pending.set_obstacle(error.clone());
             // Younger writes wait for this one, so the duration of the attempt counts toward the pause.
             sleep_until(began + pause).await;
+            if !self.pending.has_caller() {
+                return (Err(error), None);
+            }
         }
     }
 
-    async fn attempt(&self, suspect: Option<Key>, reserved: &mut Option<Reserved>) -> AttemptOutcome {
+    /// Waits for a place and for the keys in the first shard, and makes an attempt.
+    async fn attempt(
+        &self,
+        round: Round,
+        suspect: Option<Key>,
+        reserved: &mut Option<Reserved>,
+    ) -> AttemptOutcome {
         let replica = match self.first_shard().await {
             Ok(replica) => replica,
             Err(error) => return AttemptOutcome::Refused(error),
+        };
+
+        // A new write takes nothing before its turn. A repeated one keeps its keys, or younger ones would always pass it.
+        let first_turn = match round {
+            Round::First => match self.wait_for_turn(&replica, round).await {
+                Ok(turn) => Some(turn),
+                Err(error) => return AttemptOutcome::Refused(error),
+            },
+            Round::Repeated => None,
         };
 
         let claim = Claim::of_write(self.write).with_commit_in(&replica.reader().row().descriptor.range);
@@ -202,9 +210,16 @@ impl Coordinator<'_> {
         *reserved = if suspect.is_none() { replica.maybe_reserve(&claim) } else { None };
 
         let must_wait = !replica.may_begin(&claim);
-        match replica.wait_for_keys(&claim, self.until).await {
-            Ok(()) => self.attempt_in(replica, suspect, must_wait, reserved).await,
-            Err(_) if reserved.is_some() => AttemptOutcome::Blocked,
+        let turn = match first_turn.filter(|_| !must_wait) {
+            Some(turn) => Ok(turn),
+            None => match replica.wait_for_keys(&claim).await {
+                Ok(()) => self.wait_for_turn(&replica, Round::Repeated).await,
+                Err(_) if reserved.is_some() => return AttemptOutcome::Blocked,
+                Err(error) => Err(error),
+            },
+        };
+        match turn {
+            Ok(turn) => self.attempt_in(replica, turn, suspect, must_wait, reserved).await,
             Err(error) => AttemptOutcome::Refused(error),
         }
     }
@@ -212,14 +227,11 @@ impl Coordinator<'_> {
     async fn attempt_in(
         &self,
         replica: Replica,
+        Turn { running, plan, place }: Turn,
         suspect: Option<Key>,
         has_waited: bool,
         reserved: &mut Option<Reserved>,
     ) -> AttemptOutcome {
-        let Turn { running, plan, place } = match self.begin_in_turn(&replica).await {
-            Ok(turn) => turn,
-            Err(error) => return AttemptOutcome::Refused(error),
-        };
         let first_key = self.write.first_key().clone();
         let unfinished =
             |running, committed, ranges| UnfinishedAttempt { running, place, committed, first_key, ranges };
@@ -239,18 +251,17 @@ impl Coordinator<'_> {
             Ok(prepared) => prepared,
             Err(outcome) => {
                 let is_blocked = matches!(outcome, AttemptOutcome::Blocked);
-                let time_max = if is_blocked { self.time_to_clean_up() } else { CLEAN_UP_MAX };
+                let time_max = if is_blocked { FINISH_MAX } else { CLEAN_UP_MAX };
                 unfinished(running, None, intent_ranges).finish(self.host, time_max).await;
                 return outcome;
             }
         };
 
-        let until = self.steps_until(&plan);
         let AttemptPlan { attempt, first, divided, .. } = plan;
         let request = self.write.id;
         let bounds = first.epoch.bounds;
         let commit = Commit { attempt, bounds, request, part: divided.first, elsewhere };
-        match replica.step_until(Step::Commit(commit), Some(until)).await {
+        match self.commit(&replica, Step::Commit(commit)).await {
             Ok(StepOutcome::Decided { outcome, committed }) => {
                 let version = match outcome {
                     WriteOutcome::Done { version, .. } if committed && version != Timestamp::ZERO => {
@@ -270,11 +281,13 @@ impl Coordinator<'_> {
                 )
             }
             Ok(_) => {
-                unfinished(running, None, intent_ranges).finish(self.host, self.time_to_clean_up()).await;
+                self.pending.set_obstacle(busy_key());
+                unfinished(running, None, intent_ranges).finish(self.host, FINISH_MAX).await;
                 AttemptOutcome::Blocked
             }
             Err(error) if error.effect() == Effect::None => {
-                unfinished(running, None, intent_ranges).finish(self.host, self.time_to_clean_up()).await;
+                self.pending.set_obstacle(error.clone());
+                unfinished(running, None, intent_ranges).finish(self.host, FINISH_MAX).await;
                 AttemptOutcome::Refused(error)
             }
             Err(error) => {
@@ -285,27 +298,35 @@ impl Coordinator<'_> {
         }
     }
 
-    /// The time for removing intents in shards that have just answered. The caller waits meanwhile.
-    fn time_to_clean_up(&self) -> Duration {
-        (self.until.saturating_duration_since(Instant::now()) / 4 * 3).clamp(CLEAN_UP_MAX, FINISH_MAX)
+    /// Commits while a caller waits. A full queue refuses the step in time for that caller, and the intents stay for its retry.
+    async fn commit(&self, replica: &Replica, step: Step) -> Result<StepOutcome> {
+        loop {
+            self.pending.begin_commit().await?;
+            match replica.step_until(step.clone(), Some(Instant::now() + self.pending.time_left())).await {
+                Err(error @ Error::Overloaded { .. }) => self.pending.set_obstacle(error),
+                outcome => return outcome,
+            }
+            sleep(PAUSE_MAX).await;
+        }
     }
 
     /// Looks up the shards, and waits for the turn of an attempt.
-    async fn begin_in_turn(&self, replica: &Replica) -> Result<Turn> {
-        let is_patient = Instant::now() + PATIENT_FROM <= self.until;
-        let (mut running, mut plan) = self.begin(replica, is_patient)?;
-        let place = self.wait_for_turn(&plan).await?;
+    async fn wait_for_turn(&self, replica: &Replica, round: Round) -> Result<Turn> {
+        let (mut running, mut plan) = self.begin(replica)?;
+        let mut place = self.join_queue(&plan, round)?;
 
-        // After a split or a change of the leader, each waiting write would store its intents only to remove them again.
-        if place.as_ref().is_some_and(Place::has_waited) && !is_injected("waiting-write-keeps-plan") {
-            (running, plan) = self.begin(replica, is_patient)?;
+        if let Some(place) = place.as_mut().filter(|place| place.is_queued()) {
+            self.pending.wait_in_queue(place).await?;
+            // After a split or a change of the leader, each waiting write would store its intents only to remove them again.
+            if !is_injected("waiting-write-keeps-plan") {
+                (running, plan) = self.begin(replica)?;
+            }
         }
         Ok(Turn { running, plan, place })
     }
 
-    /// Takes a place in the window of another shard's leader. Large parts need none: they wait at their leaders, where small
-    /// ones pass them.
-    async fn wait_for_turn(&self, plan: &AttemptPlan) -> Result<Option<Place>> {
+    /// Large parts need no place: they wait at their leaders, where small ones pass them.
+    fn join_queue(&self, plan: &AttemptPlan, round: Round) -> Result<Option<Place>> {
         if is_injected("crossing-writes-not-limited") {
             return Ok(None);
         }
@@ -314,10 +335,8 @@ impl Coordinator<'_> {
         let keys = small_parts.filter_map(|part| part.keys().next());
         let keys = keys.chain(plan.ranges.iter().map(|range| &range.start));
         let leaders: Vec<NodeId> = keys.filter_map(|key| leader_of(self.host, key)).collect();
-        let entered = self.host.transactions.windows.enter(leaders.into_iter(), self.write.id);
-        // The rest of the time is for the steps.
-        let wait_max = self.until.saturating_duration_since(Instant::now()) / 2;
-        timeout(wait_max, entered).await.map_err(|_| overloaded())
+        let arrival = Arrival { request: self.write.id, round, bytes: self.write.bytes() };
+        self.host.transactions.entrance.join(&leaders, arrival)
     }
 
     /// The result of the write if reads show that it fails. Skips the reads for a write without ranges that has not waited.
@@ -329,7 +348,7 @@ impl Coordinator<'_> {
         if !has_waited && !self.write.has_ranges() {
             return Ok(None);
         }
-        Box::pin(precheck::failure(self.host, self.write, &plan.divided, &plan.ranges, self.until)).await
+        Box::pin(precheck::failure(self.host, self.write, &plan.divided, &plan.ranges)).await
     }
 
     /// Does all steps before the commit. Adds the ranges in which the attempt may have intents to `intent_ranges`.
@@ -347,8 +366,7 @@ impl Coordinator<'_> {
             if !is_injected("range-not-protected") {
                 timestamps = Box::pin(self.protect(plan, suspect.as_ref(), intent_ranges)).await?;
             }
-            let until = self.steps_until(plan);
-            match Box::pin(ranges::look(self.host, self.write, &plan.ranges, until)).await? {
+            match Box::pin(ranges::look(self.host, self.write, &plan.ranges)).await? {
                 Seen::Named(_) => {}
                 Seen::Other(failed) => return Ok(Elsewhere::Refused(failed)),
             }
@@ -356,7 +374,7 @@ impl Coordinator<'_> {
 
         let parts = &plan.divided.others;
         let protected = timestamps.iter().copied().max().unwrap_or_default();
-        let answers = self.prepare(plan.attempt, parts, suspect, self.steps_until(plan)).await;
+        let answers = self.prepare(plan.attempt, parts, suspect, step_deadline()).await;
 
         // Record the ranges before returning an error: a failed prepare may have stored its intents.
         for (part, answer) in parts.iter().zip(&answers) {
@@ -389,12 +407,12 @@ impl Coordinator<'_> {
         if let Some(key) = suspect {
             // The start of a range can be longer than a key.
             let range = KeyRange::of_key(&key[..key.len().min(KEY_BYTES_MAX)]);
-            let until = Instant::now() + ranges::look_time(self.until);
+            let until = Instant::now() + ranges::LOOK_MAX;
             let asked = ranges::first_keys(self.host, range, 1, until).await;
             asked.map_err(|error| (error, key.clone()))?;
         }
 
-        let until = self.steps_until(plan);
+        let until = step_deadline();
         intent_ranges.extend(plan.ranges.iter().cloned());
         let protected = plan.ranges.iter().map(|range| async move {
             let first_key = self.write.first_key().clone();
@@ -406,13 +424,6 @@ impl Coordinator<'_> {
 
         let timestamps = join_all(protected).await.into_iter().collect::<Result<Vec<_>, _>>()?;
         timestamps.into_iter().collect::<Option<_>>().ok_or(AttemptOutcome::Blocked)
-    }
-
-    /// The deadline of the next steps. It leaves a third of the caller's time for later steps.
-    fn steps_until(&self, plan: &AttemptPlan) -> Instant {
-        let now = Instant::now();
-        let share = self.until.saturating_duration_since(now) / 3 * 2;
-        now + if plan.is_patient { share.max(SLOW_STEP_TIME) } else { share }
     }
 
     /// Looks up the first shard, and waits until its clock has reached the time in the request id.
@@ -434,7 +445,7 @@ impl Coordinator<'_> {
     }
 
     /// Looks up the shards of all keys.
-    fn begin(&self, replica: &Replica, is_patient: bool) -> Result<(RunningAttempt, AttemptPlan)> {
+    fn begin(&self, replica: &Replica) -> Result<(RunningAttempt, AttemptPlan)> {
         precheck::check_majorities(self.host, self.write)?;
 
         let first_key = self.write.first_key();
@@ -452,7 +463,7 @@ impl Coordinator<'_> {
         let ranges = ranges::parts_of(&self.host.cluster, self.write)?;
         let running = self.host.transactions.begin(shard.id, term);
         let attempt = running.attempt;
-        Ok((running, AttemptPlan { attempt, first: shard, divided, ranges, is_patient }))
+        Ok((running, AttemptPlan { attempt, first: shard, divided, ranges }))
     }
 
     /// Stores the intents in all other shards. Returns the answer for each part; an error comes with a key of its shard. If
@@ -515,7 +526,15 @@ fn check_clocks(replica: &Replica, intent_timestamps: &[Timestamp], took: Durati
     Err(Error::unavailable(replica.group().id(), reason))
 }
 
-fn leader_of(host: &Host, key: &Key) -> Option<NodeId> {
+fn step_deadline() -> Instant {
+    Instant::now() + STEP_MAX
+}
+
+fn busy_key() -> Error {
+    Error::unavailable("a key of the write", "other writes use it all the time")
+}
+
+pub(crate) fn leader_of(host: &Host, key: &Key) -> Option<NodeId> {
     host.cluster.router.locate(key).ok()?.leader
 }
 
@@ -562,11 +581,16 @@ pub(super) async fn finish(
     let finished = ranges.into_iter().map(|range| async move {
         let began = Instant::now();
         let start = range.start.clone();
-        let finished = finish_range(host, attempt, range, committed, until).await;
-        if is_measured && let Some(leader) = leader_of(host, &start) {
-            host.transactions.windows.record_finish(leader, began.elapsed());
+        let leader = leader_of(host, &start).filter(|_| is_measured);
+        finish_range(host, attempt, range, committed, until).await?;
+
+        // The time of an election says nothing about either node.
+        if let Some(leader) = leader
+            && leader_of(host, &start) == Some(leader)
+        {
+            host.transactions.entrance.record_finish(leader, began.elapsed());
         }
-        finished
+        Ok(())
     });
     join_all(finished).await.into_iter().collect::<Result<()>>()?;
     drop(place);

@@ -45,6 +45,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use calls::{apply_step, attempt_state, hold};
+pub(crate) use coordinator::leader_of;
 pub(crate) use precheck::check_majorities;
 pub(crate) use ranges::check_ranges;
 pub(crate) use recovery::recover;
@@ -55,10 +56,7 @@ use quorate_base::types::request::{KeyCondition, Mutation, Write, WriteKind};
 use quorate_cluster::node::replicas::replica::Replica;
 
 use crate::host_cell::HostCell;
-use crate::transaction_jobs::PendingWrite;
-
-/// Writes that a node coordinates at once. Others wait.
-const WRITES_MAX: usize = 1_000;
+use crate::pending_write::PendingWrite;
 
 /// Coordinates writes until the node stops. Each one has a task of its own.
 pub(crate) async fn run(
@@ -72,7 +70,7 @@ pub(crate) async fn run(
             biased;
             () = stop.cancelled() => return Ok(()),
             Some(ended) = writes.next(), if !writes.is_empty() => ended?,
-            Some(pending) = waiting.recv(), if writes.len() < WRITES_MAX => {
+            Some(pending) = waiting.recv() => {
                 let coordinated = coordinator::coordinate(node.clone(), pending);
                 writes.push(AbortOnDropHandle::new(spawn(coordinated)));
             }

@@ -35,7 +35,6 @@ pub(super) async fn failure(
     write: &Write,
     divided: &Divided,
     ranges: &[KeyRange],
-    until: Instant,
 ) -> Result<Option<WriteOutcome>, (Error, Key)> {
     let is_in_range = |key: &Key| ranges.iter().any(|range| range.contains(key));
     let outside = |part: &Part| -> Vec<Key> {
@@ -43,8 +42,8 @@ pub(super) async fn failure(
         keys.filter(|key| !is_in_range(key)).cloned().collect()
     };
     let parts = [&divided.first].into_iter().chain(&divided.others);
-    let reads: Vec<_> = parts.map(|part| read_versions(host, outside(part), until)).collect();
-    let (seen, read) = join(ranges::look(host, write, ranges, until), join_all(reads)).await;
+    let reads: Vec<_> = parts.map(|part| read_versions(host, outside(part))).collect();
+    let (seen, read) = join(ranges::look(host, write, ranges), join_all(reads)).await;
     let scanned = match seen? {
         Seen::Named(keys) => keys.into_iter().map(|item| (item.key, item.versioned.version)),
         Seen::Other(failed) => return Ok(Some(failed)),
@@ -54,11 +53,11 @@ pub(super) async fn failure(
 }
 
 /// The versions of keys in one shard. Empty if the read fails, for example because the values are too large.
-async fn read_versions(host: &Host, keys: Vec<Key>, until: Instant) -> Vec<(Key, Timestamp)> {
+async fn read_versions(host: &Host, keys: Vec<Key>) -> Vec<(Key, Timestamp)> {
     let Some(first) = keys.first() else {
         return Vec::new();
     };
-    let context = Context::of_node(&host.cluster.access, Instant::now() + ranges::look_time(until));
+    let context = Context::of_node(&host.cluster.access, Instant::now() + ranges::LOOK_MAX);
     let get = &BatchGet::new(keys.clone(), ReadKind::Linearizable);
     let here = |replica: Replica| async move {
         replica.batch_get(get.clone()).await.map(|(found, answered)| (found, vec![answered]))

@@ -28,7 +28,7 @@ use crate::request::repeat::{Repeatable, repeat};
 /// Most parts of the ranges of one write, each in one shard. Each costs two log entries.
 const PARTS_MAX: usize = 64;
 /// Time limit for looking at the ranges. Meanwhile, writes to them wait.
-const LOOK_MAX: Duration = Duration::from_secs(1);
+pub(super) const LOOK_MAX: Duration = Duration::from_secs(1);
 
 /// What the ranges of a write contain.
 pub(super) enum Seen {
@@ -96,15 +96,9 @@ pub(super) async fn protect(
 }
 
 /// Scans the `parts` of a write's ranges. The error comes with a key of the shard that has not answered.
-pub(super) async fn look(
-    host: &Host,
-    write: &Write,
-    parts: &[KeyRange],
-    until: Instant,
-) -> Result<Seen, (Error, Key)> {
+pub(super) async fn look(host: &Host, write: &Write, parts: &[KeyRange]) -> Result<Seen, (Error, Key)> {
     let named: BTreeSet<&Key> = write.named_keys().collect();
-    let looks: Vec<_> =
-        parts.iter().map(|part| keys_in(host, part.clone(), &named, look_time(until))).collect();
+    let looks: Vec<_> = parts.iter().map(|part| keys_in(host, part.clone(), &named)).collect();
     let keys: Vec<KeyValue> = try_join_all(looks).await?.into_iter().flatten().collect();
     let failed = write.ranges().find_map(|(condition, range)| {
         let other = keys.iter().find(|other| range.contains(&other.key) && !named.contains(&other.key))?;
@@ -113,26 +107,20 @@ pub(super) async fn look(
     Ok(failed.map_or(Seen::Named(keys), Seen::Other))
 }
 
-/// The time for the reads of a write that must end at `until`.
-pub(super) fn look_time(until: Instant) -> Duration {
-    LOOK_MAX.min(until.saturating_duration_since(Instant::now()) / 2)
-}
-
 /// The keys in a range, at least up to the first one that is not named.
 async fn keys_in(
     host: &Host,
     range: KeyRange,
     named: &BTreeSet<&Key>,
-    time: Duration,
 ) -> Result<Vec<KeyValue>, (Error, Key)> {
     let mut keys = Vec::new();
-    let (mut rest, mut has_many_deleted, until) = (Some(range), false, Instant::now() + time);
+    let (mut rest, mut has_many_deleted, until) = (Some(range), false, Instant::now() + LOOK_MAX);
     while let Some(range) = rest.filter(|range| !range.is_empty()) {
         let (start, keys_max) =
             (range.start.clone(), named.iter().filter(|key| range.contains(key)).count() + 1);
         let page = match first_keys(host, range, keys_max, until).await {
             Ok(page) => page,
-            Err(_) if has_many_deleted && time == LOOK_MAX && Instant::now() >= until => {
+            Err(_) if has_many_deleted && Instant::now() >= until => {
                 return Err((too_many_deleted(), start));
             }
             Err(error) => return Err((error, start)),
