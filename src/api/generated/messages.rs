@@ -453,6 +453,9 @@ pub struct WriteResponse {
     /// The replica that answered.
     #[prost(message, optional, tag = "3")]
     pub answered: ::core::option::Option<Answered>,
+    /// How long the write has waited for its turn in the node that coordinates it, in microseconds. 0 if it began at once.
+    #[prost(uint64, tag = "4")]
+    pub waited_us: u64,
     /// The result.
     #[prost(oneof = "write_response::Outcome", tags = "1, 2")]
     pub outcome: ::core::option::Option<write_response::Outcome>,
@@ -6376,6 +6379,9 @@ pub struct ErrorDetail {
     /// Retry after this time, in milliseconds; 0: at once. Not set: waiting does not help.
     #[prost(uint64, optional, tag = "3")]
     pub retry_after_ms: ::core::option::Option<u64>,
+    /// Whether and where to retry.
+    #[prost(enumeration = "Retry", tag = "4")]
+    pub retry: i32,
     /// The error. Exactly one field is set.
     #[prost(
         oneof = "error_detail::Kind",
@@ -6480,7 +6486,7 @@ pub struct UnavailableError {
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
 }
-/// A queue or another limit of the node is full. Nothing was changed. Retry after retry_after_ms.
+/// A queue or another limit of the node is full. Nothing was changed. Retry as ErrorDetail.retry says.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OverloadedError {
     /// The name of the queue or limit.
@@ -6662,6 +6668,44 @@ impl Effect {
             "EFFECT_UNSPECIFIED" => Some(Self::Unspecified),
             "EFFECT_NONE" => Some(Self::None),
             "EFFECT_UNKNOWN" => Some(Self::Unknown),
+            _ => None,
+        }
+    }
+}
+/// Whether and where the client should repeat the request. It repeats a write with the same request id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Retry {
+    /// The node has version 0.11.0 or before. Repeat only if retry_after_ms is set: here for overloaded and clock_ahead,
+    /// and elsewhere for the other errors. Treat a value that you do not know in the same way.
+    Unspecified = 0,
+    /// Repeat at this node after retry_after_ms. Another node does not help.
+    Here = 1,
+    /// Repeat at another node at once. When all nodes have been tried, wait for retry_after_ms first.
+    Elsewhere = 2,
+    /// Give up. The same request would fail again.
+    Never = 3,
+}
+impl Retry {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "RETRY_UNSPECIFIED",
+            Self::Here => "RETRY_HERE",
+            Self::Elsewhere => "RETRY_ELSEWHERE",
+            Self::Never => "RETRY_NEVER",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RETRY_UNSPECIFIED" => Some(Self::Unspecified),
+            "RETRY_HERE" => Some(Self::Here),
+            "RETRY_ELSEWHERE" => Some(Self::Elsewhere),
+            "RETRY_NEVER" => Some(Self::Never),
             _ => None,
         }
     }

@@ -134,6 +134,7 @@ pub fn to_detail(error: &Error, request: Option<RequestId>) -> v1::ErrorDetail {
         effect: effect.into(),
         request_id: request.map_or_else(Bytes::new, |id| Bytes::copy_from_slice(&id.0)),
         retry_after_ms: retry_after(error).map(milliseconds),
+        retry: v1::Retry::Unspecified.into(),
         kind: Some(kind_out(error)),
     }
 }

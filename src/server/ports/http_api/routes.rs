@@ -221,7 +221,7 @@ impl<'a> Call<'a> {
         let has_id = !request_id.is_empty();
         let request =
             self.request(v1::WriteRequest { conditions, operations, request_id, cluster_id, keyspace })?;
-        let v1::WriteResponse { outcome, answered } = Kv::write(self.kv, request).await?.into_inner();
+        let v1::WriteResponse { outcome, answered, .. } = Kv::write(self.kv, request).await?.into_inner();
         let id = RequestId(answered.unwrap_or_default().request_id[..].try_into().unwrap_or_default());
         match outcome.ok_or_else(|| Error::Internal("a write has no outcome".to_owned()))? {
             Outcome::Done(done) => {

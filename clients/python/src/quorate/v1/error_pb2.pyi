@@ -13,15 +13,27 @@ class Effect(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     EFFECT_UNSPECIFIED: _ClassVar[Effect]
     EFFECT_NONE: _ClassVar[Effect]
     EFFECT_UNKNOWN: _ClassVar[Effect]
+
+class Retry(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    RETRY_UNSPECIFIED: _ClassVar[Retry]
+    RETRY_HERE: _ClassVar[Retry]
+    RETRY_ELSEWHERE: _ClassVar[Retry]
+    RETRY_NEVER: _ClassVar[Retry]
 EFFECT_UNSPECIFIED: Effect
 EFFECT_NONE: Effect
 EFFECT_UNKNOWN: Effect
+RETRY_UNSPECIFIED: Retry
+RETRY_HERE: Retry
+RETRY_ELSEWHERE: Retry
+RETRY_NEVER: Retry
 
 class ErrorDetail(_message.Message):
-    __slots__ = ("effect", "request_id", "retry_after_ms", "invalid", "not_leader", "unavailable", "overloaded", "no_space", "unknown", "timeout", "clock_ahead", "too_late_to_know", "stale_epoch", "wrong_cluster", "wrong_node", "not_found", "internal", "spanning", "no_keyspace", "unauthenticated", "permission_denied", "no_sum", "keyspace_full")
+    __slots__ = ("effect", "request_id", "retry_after_ms", "retry", "invalid", "not_leader", "unavailable", "overloaded", "no_space", "unknown", "timeout", "clock_ahead", "too_late_to_know", "stale_epoch", "wrong_cluster", "wrong_node", "not_found", "internal", "spanning", "no_keyspace", "unauthenticated", "permission_denied", "no_sum", "keyspace_full")
     EFFECT_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     RETRY_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
+    RETRY_FIELD_NUMBER: _ClassVar[int]
     INVALID_FIELD_NUMBER: _ClassVar[int]
     NOT_LEADER_FIELD_NUMBER: _ClassVar[int]
     UNAVAILABLE_FIELD_NUMBER: _ClassVar[int]
@@ -45,6 +57,7 @@ class ErrorDetail(_message.Message):
     effect: Effect
     request_id: bytes
     retry_after_ms: int
+    retry: Retry
     invalid: InvalidError
     not_leader: NotLeaderError
     unavailable: UnavailableError
@@ -65,7 +78,7 @@ class ErrorDetail(_message.Message):
     permission_denied: PermissionDeniedError
     no_sum: NoSumError
     keyspace_full: KeyspaceFullError
-    def __init__(self, effect: _Optional[_Union[Effect, str]] = ..., request_id: _Optional[bytes] = ..., retry_after_ms: _Optional[int] = ..., invalid: _Optional[_Union[InvalidError, _Mapping]] = ..., not_leader: _Optional[_Union[NotLeaderError, _Mapping]] = ..., unavailable: _Optional[_Union[UnavailableError, _Mapping]] = ..., overloaded: _Optional[_Union[OverloadedError, _Mapping]] = ..., no_space: _Optional[_Union[NoSpaceError, _Mapping]] = ..., unknown: _Optional[_Union[UnknownError, _Mapping]] = ..., timeout: _Optional[_Union[TimeoutError, _Mapping]] = ..., clock_ahead: _Optional[_Union[ClockAheadError, _Mapping]] = ..., too_late_to_know: _Optional[_Union[TooLateToKnowError, _Mapping]] = ..., stale_epoch: _Optional[_Union[StaleEpochError, _Mapping]] = ..., wrong_cluster: _Optional[_Union[WrongClusterError, _Mapping]] = ..., wrong_node: _Optional[_Union[WrongNodeError, _Mapping]] = ..., not_found: _Optional[_Union[NotFoundError, _Mapping]] = ..., internal: _Optional[_Union[InternalError, _Mapping]] = ..., spanning: _Optional[_Union[SpanningError, _Mapping]] = ..., no_keyspace: _Optional[_Union[NoKeyspaceError, _Mapping]] = ..., unauthenticated: _Optional[_Union[UnauthenticatedError, _Mapping]] = ..., permission_denied: _Optional[_Union[PermissionDeniedError, _Mapping]] = ..., no_sum: _Optional[_Union[NoSumError, _Mapping]] = ..., keyspace_full: _Optional[_Union[KeyspaceFullError, _Mapping]] = ...) -> None: ...
+    def __init__(self, effect: _Optional[_Union[Effect, str]] = ..., request_id: _Optional[bytes] = ..., retry_after_ms: _Optional[int] = ..., retry: _Optional[_Union[Retry, str]] = ..., invalid: _Optional[_Union[InvalidError, _Mapping]] = ..., not_leader: _Optional[_Union[NotLeaderError, _Mapping]] = ..., unavailable: _Optional[_Union[UnavailableError, _Mapping]] = ..., overloaded: _Optional[_Union[OverloadedError, _Mapping]] = ..., no_space: _Optional[_Union[NoSpaceError, _Mapping]] = ..., unknown: _Optional[_Union[UnknownError, _Mapping]] = ..., timeout: _Optional[_Union[TimeoutError, _Mapping]] = ..., clock_ahead: _Optional[_Union[ClockAheadError, _Mapping]] = ..., too_late_to_know: _Optional[_Union[TooLateToKnowError, _Mapping]] = ..., stale_epoch: _Optional[_Union[StaleEpochError, _Mapping]] = ..., wrong_cluster: _Optional[_Union[WrongClusterError, _Mapping]] = ..., wrong_node: _Optional[_Union[WrongNodeError, _Mapping]] = ..., not_found: _Optional[_Union[NotFoundError, _Mapping]] = ..., internal: _Optional[_Union[InternalError, _Mapping]] = ..., spanning: _Optional[_Union[SpanningError, _Mapping]] = ..., no_keyspace: _Optional[_Union[NoKeyspaceError, _Mapping]] = ..., unauthenticated: _Optional[_Union[UnauthenticatedError, _Mapping]] = ..., permission_denied: _Optional[_Union[PermissionDeniedError, _Mapping]] = ..., no_sum: _Optional[_Union[NoSumError, _Mapping]] = ..., keyspace_full: _Optional[_Union[KeyspaceFullError, _Mapping]] = ...) -> None: ...
 
 class InvalidError(_message.Message):
     __slots__ = ("field", "reason")

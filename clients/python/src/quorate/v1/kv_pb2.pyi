@@ -317,7 +317,7 @@ class WriteRequest(_message.Message):
     def __init__(self, conditions: _Optional[_Iterable[_Union[Condition, _Mapping]]] = ..., operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., request_id: _Optional[bytes] = ..., cluster_id: _Optional[bytes] = ..., keyspace: _Optional[str] = ...) -> None: ...
 
 class WriteResponse(_message.Message):
-    __slots__ = ("done", "condition_failed", "answered")
+    __slots__ = ("done", "condition_failed", "answered", "waited_us")
     class Done(_message.Message):
         __slots__ = ("version", "deleted", "numbers")
         VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -337,10 +337,12 @@ class WriteResponse(_message.Message):
     DONE_FIELD_NUMBER: _ClassVar[int]
     CONDITION_FAILED_FIELD_NUMBER: _ClassVar[int]
     ANSWERED_FIELD_NUMBER: _ClassVar[int]
+    WAITED_US_FIELD_NUMBER: _ClassVar[int]
     done: WriteResponse.Done
     condition_failed: WriteResponse.ConditionFailed
     answered: Answered
-    def __init__(self, done: _Optional[_Union[WriteResponse.Done, _Mapping]] = ..., condition_failed: _Optional[_Union[WriteResponse.ConditionFailed, _Mapping]] = ..., answered: _Optional[_Union[Answered, _Mapping]] = ...) -> None: ...
+    waited_us: int
+    def __init__(self, done: _Optional[_Union[WriteResponse.Done, _Mapping]] = ..., condition_failed: _Optional[_Union[WriteResponse.ConditionFailed, _Mapping]] = ..., answered: _Optional[_Union[Answered, _Mapping]] = ..., waited_us: _Optional[int] = ...) -> None: ...
 
 class ScanRequest(_message.Message):
     __slots__ = ("range", "prefix", "limit", "reverse", "keys_only", "read", "as_of", "cluster_id", "limit_bytes", "one_cut", "keyspace", "resume_key", "border", "freshness", "moment", "skip_etcd")

@@ -121,7 +121,8 @@ pub fn encode_write_response(outcome: WriteAnswer, answered: Answered, id: Reque
             Outcome::ConditionFailed(ConditionFailed { condition, actual: actual.0 })
         }
     };
-    v1::WriteResponse { outcome: Some(outcome), answered: Some(encode_answered(answered, Some(id))) }
+    let answered = Some(encode_answered(answered, Some(id)));
+    v1::WriteResponse { outcome: Some(outcome), answered, waited_us: 0 }
 }
 
 fn unexpected_condition_failure() -> Error {
