@@ -365,15 +365,19 @@ components:
       content: *error
     "429":
       description: The node is overloaded, or the caller has reached its limit.
+      headers: &retry
+        Retry-After: { description: "`retry_after_ms`, rounded up to seconds.", schema: { type: integer } }
       content: *error
     "500":
       description: An internal error.
       content: *error
     "503":
       description: The shard cannot answer now.
+      headers: *retry
       content: *error
     "504":
       description: The time is over. A write may have been applied.
+      headers: *retry
       content: *error
     "507":
       description: The disk or the keyspace is full.
@@ -518,6 +522,12 @@ components:
         effect: { type: string, enum: [none, unknown] }
         retry: { type: string, enum: [later, same_request_id, after_change] }
         retry_after_ms: { type: integer }
+        retry_at:
+          description: >-
+            Set with `retry_after_ms`. `here`: repeat at this node after that time. `elsewhere`: repeat at another node at once,
+            and wait only when all nodes have been tried.
+          type: string
+          enum: [here, elsewhere]
         history_lost: { type: boolean, description: "Set if the request needs versions that are no longer kept." }
         request_id: { type: string, description: The Idempotency-Key with which to repeat a write whose effect is unknown. }
         condition: { type: integer, description: "The index of the condition that does not hold, from 0. Bounds follow the conditions." }

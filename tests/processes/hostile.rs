@@ -34,6 +34,8 @@ use quorate::testkit::processes::{Namespace, Processes};
 use quorate::wire::proto::v1;
 use quorate::wire::proto::v1::kv_client::KvClient;
 use quorate::wire::proto::v1::transport_client::TransportClient;
+use quorate::wire::retry_hint::RetryHint;
+use quorate::wire::status::hint_of;
 use rustix::process::{Resource, getrlimit};
 use support::Rig;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
@@ -493,6 +495,7 @@ async fn clients_above_the_limit_get_an_error_and_health_checks_succeed() {
     assert_eq!(refused.code(), Code::ResourceExhausted);
     let limit = "limit of 20 client connections (--client-connections-max, ulimit -n)";
     assert!(refused.message().contains(limit), "{refused}");
+    assert!(matches!(hint_of(&refused), Some(RetryHint::Elsewhere(_))), "{refused}");
     let channel = Channel::from_shared(address).unwrap().connect().await;
     let mut probe = HealthClient::new(channel.unwrap());
     let health = probe.check(HealthCheckRequest::default()).await.unwrap();

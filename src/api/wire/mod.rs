@@ -14,6 +14,7 @@
 //! Messages between nodes carry a checksum ([`checked`]). Connections can use TLS ([`tls`]).
 
 pub mod merge;
+pub mod retry_hint;
 pub mod request;
 pub mod proto;
 pub mod batch;

@@ -17,12 +17,13 @@ use quorate_base::types::number::NoSum;
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::{ClusterId, Incarnation, NodeId, RequestId};
 
-use crate::error::{Advice, Effect, Error};
+use crate::error::{Effect, Error};
 use crate::wire::convert::cluster::{shard_of, shard_out};
 use crate::wire::convert::{group_number, group_of};
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::error_detail::Kind;
 use crate::wire::proto::v1::numbered_answer::Failure;
+use crate::wire::retry_hint::RetryHint;
 
 /// What a client without TLS is told when it connects to a port with TLS.
 pub const REQUIRES_TLS: &str = "this port requires TLS; use --tls-dir";
@@ -53,10 +54,19 @@ pub fn to_status(error: &Error, request: Option<RequestId>) -> Status {
 
 /// The same with a message that says more than the error's fields.
 pub fn to_status_with_message(error: &Error, request: Option<RequestId>, message: &str) -> Status {
+    status_out(error, request, message, RetryHint::of(error))
+}
+
+/// The status of an error that concerns no write, with another hint than the usual one.
+pub fn to_status_with_hint(error: &Error, hint: RetryHint) -> Status {
+    status_out(error, None, &error.to_string(), hint)
+}
+
+fn status_out(error: &Error, request: Option<RequestId>, message: &str, hint: RetryHint) -> Status {
     let request = own_request(error).or(request);
-    let detail = to_detail(error, request);
+    let detail = detail_out(error, request, hint);
     let mut details = vec![any(DETAIL_URL, &detail), any(INFO_URL, &info(error))];
-    if let Some(retry) = retry_after(error) {
+    if let Some(retry) = hint.pause() {
         let retry_delay = prost_types::Duration::try_from(retry).ok();
         details.push(any(RETRY_URL, &pb::RetryInfo { retry_delay }));
     }
@@ -125,6 +135,15 @@ pub fn code(error: &Error) -> Code {
 
 /// The `ErrorDetail` of an error.
 pub fn to_detail(error: &Error, request: Option<RequestId>) -> v1::ErrorDetail {
+    detail_out(error, request, RetryHint::of(error))
+}
+
+fn detail_out(error: &Error, request: Option<RequestId>, hint: RetryHint) -> v1::ErrorDetail {
+    let retry = match hint {
+        RetryHint::Here(_) => v1::Retry::Here,
+        RetryHint::Elsewhere(_) => v1::Retry::Elsewhere,
+        RetryHint::Never => v1::Retry::Never,
+    };
     let effect = match effect_of_all(error) {
         Effect::None => v1::Effect::None,
         Effect::Unknown => v1::Effect::Unknown,
@@ -133,8 +152,8 @@ pub fn to_detail(error: &Error, request: Option<RequestId>) -> v1::ErrorDetail {
     v1::ErrorDetail {
         effect: effect.into(),
         request_id: request.map_or_else(Bytes::new, |id| Bytes::copy_from_slice(&id.0)),
-        retry_after_ms: retry_after(error).map(milliseconds),
-        retry: v1::Retry::Unspecified.into(),
+        retry_after_ms: hint.pause().map(milliseconds),
+        retry: retry.into(),
         kind: Some(kind_out(error)),
     }
 }
@@ -295,14 +314,6 @@ fn bad_request(field: &str, reason: &str) -> pb::BadRequest {
     pb::BadRequest { field_violations: vec![violation] }
 }
 
-fn retry_after(error: &Error) -> Option<Duration> {
-    match error.advice() {
-        Advice::RetryAfter(wait) => Some(wait),
-        Advice::Redirect(_) => Some(Duration::ZERO),
-        Advice::Fix | Advice::Stop => None,
-    }
-}
-
 fn any(url: &str, message: &impl Message) -> Any {
     Any { type_url: url.to_owned(), value: message.encode_to_vec() }
 }
@@ -455,6 +466,18 @@ pub fn from_status(status: &Status) -> Option<Error> {
 /// The request id of the write in a status. If the client sent none, the id that the receiving node created.
 pub fn request_of(status: &Status) -> Option<RequestId> {
     id_of(&detail_of(status)?)
+}
+
+/// The hint in a status. `None`: the status does not come from the receiver, or has no hint that this version knows.
+pub fn hint_of(status: &Status) -> Option<RetryHint> {
+    let detail = detail_of(status)?;
+    let pause = Duration::from_millis(detail.retry_after_ms.unwrap_or_default());
+    match v1::Retry::try_from(detail.retry).ok()? {
+        v1::Retry::Unspecified => None,
+        v1::Retry::Here => Some(RetryHint::Here(pause)),
+        v1::Retry::Elsewhere => Some(RetryHint::Elsewhere(pause)),
+        v1::Retry::Never => Some(RetryHint::Never),
+    }
 }
 
 /// Decodes an `ErrorDetail`.
@@ -614,6 +637,18 @@ mod tests {
             assert_eq!(from_status(&status).as_ref(), Some(&error));
             assert_eq!(request_of(&status), Some(id()), "{error}");
             assert_eq!(status.code(), code(&error));
+            assert_eq!(hint_of(&status), Some(RetryHint::of(&error)), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_status_without_a_known_hint_has_none() {
+        for retry in [0, 99] {
+            let detail = v1::ErrorDetail { retry, ..to_detail(&Error::unavailable("s1", "no leader"), None) };
+            let status = pb::Status { details: vec![any(DETAIL_URL, &detail)], ..Default::default() };
+            let status = Status::with_details(Code::Unavailable, "", Bytes::from(status.encode_to_vec()));
+            assert!(from_status(&status).is_some());
+            assert_eq!(hint_of(&status), None);
         }
     }
 

@@ -26,7 +26,8 @@ use tonic::server::NamedService;
 
 use quorate_api::error::Error;
 use quorate_api::wire::request::Service as Node;
-use quorate_api::wire::status::to_status;
+use quorate_api::wire::retry_hint::RetryHint;
+use quorate_api::wire::status::{to_status, to_status_with_hint};
 use quorate_base::env::sync::Locked;
 use quorate_base::telemetry::metrics::{Port, RequestKind};
 use quorate_base::types::access::Level;
@@ -179,7 +180,8 @@ impl RequestBudget {
     /// Refuses a call on a connection over the limit, or on one of a client that leaves too many answers unread.
     pub(super) fn check_connection<B>(&self, request: &Request<B>) -> Result<(), Status> {
         if let Some(limit) = limit_over(request) {
-            return Err(full(&limit));
+            // The connections stay open, however long this client waits.
+            return Err(to_status_with_hint(&overloaded(&limit, RETRY), RetryHint::Elsewhere(RETRY)));
         }
 
         let client = request.extensions().get::<Peer>().filter(|_| self.receiver == Receiver::Client);

@@ -8,6 +8,7 @@ use tonic::Status;
 
 use quorate_api::error::{Effect, Error};
 use quorate_api::wire::output::{Retry, error_object, retry_after};
+use quorate_api::wire::retry_hint::RetryHint;
 use quorate_api::wire::status;
 use quorate_base::types::RequestId;
 
@@ -30,7 +31,7 @@ impl Refusal {
         Refusal { status, object, header: None }
     }
 
-    fn of(error: &Error, request: Option<RequestId>) -> Refusal {
+    fn of(error: &Error, request: Option<RequestId>, hint: RetryHint) -> Refusal {
         // An id that is too old may have been used before.
         let effect =
             if matches!(error, Error::ClockBehind { .. }) { Effect::Unknown } else { error.effect() };
@@ -52,6 +53,12 @@ impl Refusal {
         if error.is_history_lost() {
             object.insert("history_lost".into(), true.into());
         }
+        let retry_at = match (retry, hint) {
+            (Retry::AfterChange, _) | (_, RetryHint::Never) => None,
+            (_, RetryHint::Here(_)) => Some("here"),
+            (_, RetryHint::Elsewhere(_)) => Some("elsewhere"),
+        };
+        object.extend(retry_at.map(|at| ("retry_at".to_owned(), Json::from(at))));
         let header = match (error, retry) {
             (Error::Unauthenticated { .. }, _) => {
                 Some((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer")))
@@ -67,7 +74,7 @@ impl Refusal {
 
 impl From<Error> for Refusal {
     fn from(error: Error) -> Refusal {
-        Refusal::of(&error, None)
+        Refusal::of(&error, None, RetryHint::of(&error))
     }
 }
 
@@ -75,7 +82,8 @@ impl From<Status> for Refusal {
     fn from(answer: Status) -> Refusal {
         let error =
             status::from_status(&answer).unwrap_or_else(|| Error::Internal(answer.message().to_owned()));
-        Refusal::of(&error, status::request_of(&answer))
+        let hint = status::hint_of(&answer).unwrap_or_else(|| RetryHint::of(&error));
+        Refusal::of(&error, status::request_of(&answer), hint)
     }
 }
 
@@ -111,5 +119,26 @@ fn status_of(error: &Error) -> StatusCode {
         }
         Error::Unknown { .. } | Error::Timeout { .. } => StatusCode::GATEWAY_TIMEOUT,
         Error::NoSpace { .. } | Error::KeyspaceFull { .. } => StatusCode::INSUFFICIENT_STORAGE,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_refusal_says_where_and_when_to_retry() {
+        let pause = Duration::from_millis(1_500);
+        let full = Error::Overloaded { queue: "connections".to_owned(), retry_after: pause };
+        assert_eq!(Refusal::from(full.clone()).object["retry_at"], "here");
+
+        let refusal = Refusal::from(status::to_status_with_hint(&full, RetryHint::Elsewhere(pause)));
+        assert_eq!(refusal.object["retry_at"], "elsewhere");
+        assert_eq!(refusal.object["retry_after_ms"], 1_500);
+        assert_eq!(refusal.into_response().headers()[RETRY_AFTER], "2");
+
+        assert!(!Refusal::from(Error::invalid("key", "is empty")).object.contains_key("retry_at"));
     }
 }
