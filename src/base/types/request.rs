@@ -286,9 +286,17 @@ impl Mutation {
         }
     }
 
+    /// The time to live that it gives its key.
+    pub fn ttl(&self) -> Option<Ttl> {
+        match self {
+            Mutation::PutWithTtl { ttl, .. } | Mutation::AddWithTtl { ttl, .. } => Some(*ttl),
+            Mutation::Put { .. } | Mutation::Delete { .. } | Mutation::Add { .. } => None,
+        }
+    }
+
     /// Whether it gives its key a time to live.
     pub fn has_ttl(&self) -> bool {
-        matches!(self, Mutation::PutWithTtl { .. } | Mutation::AddWithTtl { .. })
+        self.ttl().is_some()
     }
 
     /// Whether it stores a copy, whose time to live has an origin.

@@ -27,7 +27,7 @@ use quorate_cluster::node::replicas::replica::{ExpiringKeys, Replica};
 use quorate_cluster::node::replicas::writes::Turn;
 use quorate_storage::shard::Row;
 use quorate_storage::shard::ages::{Look, NodeAges, Service};
-use quorate_storage::shard::expiry::{Age, Expiries};
+use quorate_storage::shard::expiry::{Age, Expiries, LateTtls};
 use quorate_storage::shard::recent::NewVersion;
 
 use crate::host::Host;
@@ -39,8 +39,6 @@ const TICK: Duration = Duration::from_millis(500);
 const COUNTED_MAX: Duration = Duration::from_secs(1);
 /// Time counts if a majority has answered within this time.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
-/// If keys that could be deleted are this late, large writes with a time to live wait.
-const LATE_FROM: Duration = Duration::from_secs(2);
 /// The keys of a shard that are deleted at once. With more, a lock in the next round would wait long behind them.
 const ROUND_BYTES_MAX: usize = 8_000 * KEY_BYTES_MIN;
 /// A shorter key counts as so many bytes.
@@ -194,8 +192,8 @@ impl ShardCount {
             .set_expiring_keys(ExpiringKeys { bounds: shard.epoch.bounds, keys: self.expiries.key_count() });
 
         let is_stuck = self.replica.stuck_keys();
-        self.replica.set_expiry_late(self.expiries.overdue(|key| !is_stuck(key)) > LATE_FROM);
-        self.overdue_ms.store(self.expiries.overdue(|_| true).as_millis() as u64, Relaxed);
+        self.replica.set_late_ttls(self.expiries.late(|key| !is_stuck(key)));
+        self.overdue_ms.store(self.expiries.overdue().as_millis() as u64, Relaxed);
         Ok(added)
     }
 
@@ -220,13 +218,14 @@ impl ShardCount {
         };
 
         gone.iter().for_each(|(key, version)| self.expiries.forget(key, *version));
+        self.replica.record_expiry_round(gone.len() + postponed.len());
         Ok(gone.iter().chain(&postponed).map(|(key, _)| counted_bytes(key)).sum())
     }
 }
 
 impl Drop for ShardCount {
     fn drop(&mut self) {
-        self.replica.set_expiry_late(false);
+        self.replica.set_late_ttls(LateTtls::default());
         self.replica.set_expiring_keys(ExpiringKeys::default());
     }
 }

@@ -375,6 +375,10 @@ async fn answer_here(
                 replica.load_counter().sample_write(write);
             }
 
+            if replica.is_expiry_late() {
+                replica.wait_for_expiry(write, until).boxed().await?;
+            }
+
             // Before a coordinator takes the write, since delayed writes could occupy them all.
             let claim = replica.has_delays().then(|| Claim::of_write(write));
             if let Some(claim) = &claim {

@@ -33,6 +33,10 @@ use crate::shard::row::{Row, SlotRange};
 
 /// Each time to live up to this one has a queue of its own. Longer ones share one with those of up to twice their length.
 const OWN_QUEUE_S_MAX: u32 = 64;
+/// A queue is late if [`LATE_KEYS_MIN`] of its keys are overdue by more than this.
+const LATE_FROM: Duration = Duration::from_secs(2);
+/// Fewer keys are no backlog, so slower writes would not help them.
+const LATE_KEYS_MIN: usize = 100;
 
 /// The ends of a shard's keys, in time that the leader has counted. Can contain versions that have been replaced.
 #[derive(Debug, Default)]
@@ -60,6 +64,28 @@ pub struct Age {
     pub counted: Duration,
     /// What its timestamp says. Wrong if a clock is wrong.
     pub by_clock: Duration,
+}
+
+/// The times to live whose new keys would wait behind a backlog.
+#[derive(Debug, Default)]
+pub struct LateTtls {
+    queues: BTreeSet<u32>,
+}
+
+impl LateTtls {
+    pub fn is_empty(&self) -> bool {
+        self.queues.is_empty()
+    }
+
+    pub fn contains(&self, ttl: Ttl) -> bool {
+        self.queues.contains(&queue_of(ttl))
+    }
+}
+
+impl FromIterator<Ttl> for LateTtls {
+    fn from_iter<I: IntoIterator<Item = Ttl>>(ttls: I) -> LateTtls {
+        LateTtls { queues: ttls.into_iter().map(queue_of).collect() }
+    }
 }
 
 impl Expiries {
@@ -130,10 +156,22 @@ impl Expiries {
         })
     }
 
-    /// How long ago the time of the earliest of these keys was over.
-    pub fn overdue(&self, counts: impl Fn(&Key) -> bool) -> Duration {
-        let firsts = self.queues.values().filter_map(|queue| queue.iter().find(|(_, key)| counts(key)));
+    /// How long ago the time of the earliest key was over.
+    pub fn overdue(&self) -> Duration {
+        let firsts = self.queues.values().filter_map(BTreeSet::first);
         firsts.map(|(end, _)| *end).min().map_or(Duration::ZERO, |end| self.counted.saturating_sub(end))
+    }
+
+    /// The times to live with a backlog of keys that `can_delete` accepts.
+    pub fn late(&self, can_delete: impl Fn(&Key) -> bool) -> LateTtls {
+        let mut late = LateTtls::default();
+        for (number, queue) in &self.queues {
+            let overdue = queue.iter().take_while(|(end, _)| *end + LATE_FROM < self.counted);
+            if overdue.filter(|(_, key)| can_delete(key)).nth(LATE_KEYS_MIN - 1).is_some() {
+                late.queues.insert(*number);
+            }
+        }
+        late
     }
 
     /// Forgets a version that is gone. A later one of its key stays.
@@ -275,6 +313,24 @@ mod tests {
         expiries.advance(Duration::from_secs(6));
         begin(&mut expiries, ("lock", 2), 5, 0);
         assert_eq!(due_after(&mut expiries, 5), "a@1 lock@2 x@1 b@1 y@1 c@1 z@1");
-        assert_eq!(expiries.overdue(|_| true).as_secs(), 10);
+        assert_eq!(expiries.overdue().as_secs(), 10);
+    }
+
+    #[test]
+    fn only_a_time_to_live_with_many_overdue_keys_is_late() {
+        let mut expiries = Expiries::default();
+        begin(&mut expiries, ("lock", 1), 1, 0);
+        for number in 0..LATE_KEYS_MIN {
+            let key = number.to_string().into();
+            expiries
+                .begin(NewVersion { key, version: Timestamp(1), ttl: Ttl::from_seconds(2) }, Age::default());
+        }
+        expiries.advance(Duration::from_secs(4));
+        assert!(expiries.late(|_| true).is_empty());
+
+        expiries.advance(Duration::from_secs(1));
+        let late = expiries.late(|_| true);
+        assert_eq!([1, 2].map(|ttl_s| late.contains(Ttl::from_seconds(ttl_s).unwrap())), [false, true]);
+        assert!(expiries.late(|_| false).is_empty());
     }
 }

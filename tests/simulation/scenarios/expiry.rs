@@ -1,4 +1,4 @@
-//! Times to live that meet splits, merges and undecided writes.
+//! Times to live that meet splits, merges, undecided writes and overload.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use quorate::types::{Key, KeyRange, RequestId, Ttl};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::contention::{leader_of, three_shards};
-use crate::levels::simulated;
+use crate::levels::{simulated, simulated_with};
+use crate::simulation::cluster::Cluster;
 use crate::time_limits::{NODES, clients, kill, let_lead};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -133,6 +134,48 @@ fn keys_that_expire_together_share_a_write_and_a_replaced_one_stays() {
         assert_eq!(versions.len(), 1);
         assert!(exists(&kv, "a/7").await);
     });
+}
+
+/// A node applies a KiB in a millisecond, and a deletion has its long key twice. So the cache could add keys faster than they end.
+#[test]
+fn expiry_keeps_up_with_small_writes_and_large_renewals_pass() {
+    let test = async |cluster: &mut Cluster| {
+        let clock = three_shards(cluster).await;
+        let (cache, _) = clients(cluster, &clock);
+        let (kv, _) = clients(cluster, &clock);
+        let end = Instant::now() + 32 * SECOND;
+        let lease = ("b/lease".into(), vec![b'v'; 20_000].into());
+        let ttl = Ttl::from_seconds(10).unwrap();
+        kv.put_with_ttl(Vec::new(), lease, ttl, WriteOptions::default()).await.unwrap();
+
+        let writing = join_all((0..48).map(|writer| fill_cache(&cache, writer, end)));
+        let renewing = async {
+            while Instant::now() < end {
+                sleep(SECOND).await;
+                assert!(kv.renew("b/lease".into(), None).await.unwrap(), "a renewal has waited for expiry");
+            }
+        };
+        let expiring = async {
+            sleep(18 * SECOND).await;
+            put(&kv, "b/basket".into(), 1).await;
+            sleep(12 * SECOND).await;
+            assert!(!exists(&kv, "b/basket").await, "small writes have starved expiry");
+        };
+        tokio::join!(writing, renewing, expiring);
+    };
+    simulated_with(|plan| (plan.sizes.segment_bytes, plan.sizes.kib_apply_ms) = (4 << 20, 1), test);
+}
+
+/// Each write is just below the size of a large one, and must succeed.
+async fn fill_cache(kv: &Kv, writer: usize, end: Instant) {
+    let ttl = Ttl::from_seconds(1).unwrap();
+    for round in (0_u32..).take_while(|_| Instant::now() < end) {
+        let cached = |number: u32| {
+            let key = format!("a/{writer}/{round}/{number:01000}").into();
+            Operation::PutWithTtl { key, value: "1".into(), ttl }
+        };
+        kv.write(Vec::new(), (0..6).map(cached).collect(), WriteOptions::default()).await.unwrap();
+    }
 }
 
 #[test]

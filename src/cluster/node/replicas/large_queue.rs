@@ -1,4 +1,4 @@
-//! The order in which large writes and steps get their log entries. Pure.
+//! The order in which large writes and steps get their log entries. `expiry_brake.rs` uses it too. Pure.
 //!
 //! - **Equally large items keep their order of arrival.** An item that costs a tenth of the others waits for a tenth of them, so
 //!   a value of 10 kB does not wait for a whole import. Later items can pass an item only until the total cost that

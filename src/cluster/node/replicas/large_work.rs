@@ -7,8 +7,8 @@
 //!   writes several times.
 //! - **A caller is refused before its deadline,** while it is certain that its write had no effect.
 //! - **Large work waits while the engine is behind.** Otherwise the thread that applies would have to empty its buffer.
+//!   It waits less while expiry is late, whose deletions are large work.
 //! - **Large work waits while openraft may refuse it** because of slow followers, which the retries would keep slow.
-//! - **Large writes with a time to live wait while expiry is late.** Otherwise they could add keys faster than those end.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use quorate_api::error::{Error, Result};
 use quorate_base::injected::is_injected;
 use quorate_base::telemetry::metrics;
 use quorate_base::types::RequestId;
-use quorate_base::types::request::{Mutation, Write};
+use quorate_base::types::request::Write;
 use quorate_base::types::transaction::{Commit, Prepare, Step};
 use quorate_storage::shard::ShardReader;
 use quorate_storage::shard::command::Answer;
@@ -38,6 +38,8 @@ use crate::raft::Group;
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// While the engine is behind, an entry is still sent this long after the last one: small writes alone can keep it behind.
 const SHARE_INTERVAL: Duration = Duration::from_millis(250);
+/// The same while expiry is late. Its deletions and large renewals then get ten times as many entries.
+const SHARE_INTERVAL_LATE: Duration = Duration::from_millis(25);
 /// After this time without small writes, large work gets longer entries.
 const ALONE_AFTER: Duration = Duration::from_secs(2);
 
@@ -57,7 +59,6 @@ pub(super) struct Job {
     work: Work,
     cost: usize,
     is_urgent: bool,
-    is_expiring_write: bool,
     callers: Vec<Caller>,
 }
 
@@ -76,14 +77,14 @@ impl Job {
         until: Option<Instant>,
         outcome: oneshot::Sender<Result<Answer>>,
     ) -> Job {
-        let (cost, is_expiring_write) = match &work {
-            Work::Write { write, .. } => (write.cost(), write.operations().iter().any(Mutation::has_ttl)),
-            Work::Step(step) => (step.cost(), false),
+        let cost = match &work {
+            Work::Write { write, .. } => write.cost(),
+            Work::Step(step) => step.cost(),
         };
 
         let now = Instant::now();
         let too_late = until.map(|until| now + until.saturating_duration_since(now) / 3 * 2);
-        Job { work, cost, is_urgent, is_expiring_write, callers: vec![Caller { too_late, outcome }] }
+        Job { work, cost, is_urgent, callers: vec![Caller { too_late, outcome }] }
     }
 
     pub(super) fn work(&self) -> &Work {
@@ -228,20 +229,20 @@ impl LargeWork {
 
         let now = Instant::now();
         if now >= self.next_check {
-            self.queue
-                .retain(|waiting| waiting.job.keep_waiting_callers(now, || reason_of_wait(&self.group)));
+            let refusal = || reason_of_wait(&self.group, large_writes_overloaded());
+            self.queue.retain(|waiting| waiting.job.keep_waiting_callers(now, refusal));
             self.next_check = now + CHECK_INTERVAL;
         }
 
         let entry_cost = self.window.next_entry_cost(now >= last_small + ALONE_AFTER);
-        let waits_for_engine = || self.reader.is_engine_behind() && now < self.last_sent + SHARE_INTERVAL;
+        let is_expiry_late = self.is_expiry_late.load(Ordering::Relaxed);
+        let share_interval = if is_expiry_late { SHARE_INTERVAL_LATE } else { SHARE_INTERVAL };
+        let waits_for_engine = || self.reader.is_engine_behind() && now < self.last_sent + share_interval;
         if !self.window.has_room() || waits_for_engine() || self.group.unanswered_for().is_some() {
             return Vec::new();
         }
 
-        let is_expiry_late = self.is_expiry_late.load(Ordering::Relaxed);
-        let is_held = |job: &Job| job.is_ahead_of(now_ms) || is_expiry_late && job.is_expiring_write;
-        let taken = self.queue.take_entry(entry_cost, |waiting| !is_held(&waiting.job));
+        let taken = self.queue.take_entry(entry_cost, |waiting| !waiting.job.is_ahead_of(now_ms));
         let end_wait = |WaitingJob { job, arrived }| {
             metrics::large_write_waited(now - arrived);
             job
@@ -293,11 +294,11 @@ impl LargeWork {
 }
 
 /// The error for a caller that has waited too long. A client stays with an overloaded leader, but must leave one that is cut off.
-fn reason_of_wait(group: &Group) -> Error {
+pub(super) fn reason_of_wait(group: &Group, overloaded: Error) -> Error {
     if group.unanswered_for().is_some_and(|time| time > group.lease()) {
         return Error::unavailable(group.id(), "its leader gets no answer from a majority");
     }
-    large_writes_overloaded()
+    overloaded
 }
 
 /// The error for a large write that finds too many others before it.

@@ -5,6 +5,7 @@
 //! | `clock_error.rs`, `middle_clock.rs`, `cluster_clock.rs` | the time for timestamps, corrected by the clocks of other nodes |
 //! | `batcher.rs`, `pending.rs` | decides when a log entry is due and what it holds; waiting writes and their answers |
 //! | `large_queue.rs`, `large_window.rs`, `large_work.rs` | lets large writes and steps wait before the log |
+//! | `expiry_brake.rs` | slows the writes that add keys to a late expiry |
 //! | `proposer.rs`, `barrier.rs` | assigns timestamps and proposes log entries; shares quorum round trips among reads |
 //! | `reservoir.rs`, `load_counter.rs` | takes a random sample; counts a replica's operations and samples their keys |
 //! | `decided.rs`, `watch.rs`, `watchers.rs` | waits for writes to several shards; waits for the next versions of keys |
@@ -34,6 +35,7 @@ mod pending;
 mod large_queue;
 mod large_window;
 mod large_work;
+mod expiry_brake;
 mod proposer;
 mod reservoir;
 pub mod load_counter;

@@ -37,6 +37,7 @@ use quorate_storage::shard::{ReadAt, ReadError, ShardReader};
 use crate::node::replicas::barrier::Barrier;
 use crate::node::replicas::catch_up::CatchUpDriver;
 use crate::node::replicas::cluster_clock::ClusterClock;
+use crate::node::replicas::expiry_brake::ExpiryBrake;
 use crate::node::replicas::freshness::Freshness;
 use crate::node::replicas::load_counter::LoadCounter;
 use crate::node::replicas::pending::PendingChange;
@@ -70,6 +71,7 @@ struct Inner {
     catch_ups: CatchUpDriver,
     disk_reads: DiskReads,
     expiring_keys: Mutex<ExpiringKeys>,
+    expiry_brake: Mutex<ExpiryBrake>,
 }
 
 /// The number of keys with a time to live, as the leader's expiry task has counted them.
@@ -117,6 +119,7 @@ impl Replica {
             catch_ups: CatchUpDriver::new(catch_up_turns),
             disk_reads,
             expiring_keys: Mutex::default(),
+            expiry_brake: Mutex::new(ExpiryBrake::new()),
         };
         let replica = Replica { inner: Arc::new(inner) };
         if replica.is_read_replica() {
@@ -157,6 +160,10 @@ impl Replica {
 
     pub fn set_expiring_keys(&self, counted: ExpiringKeys) {
         *self.inner.expiring_keys.locked() = counted;
+    }
+
+    pub(super) fn expiry_brake(&self) -> &Mutex<ExpiryBrake> {
+        &self.inner.expiry_brake
     }
 
     pub(super) fn clock(&self) -> &ClusterClock {

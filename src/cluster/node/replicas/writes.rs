@@ -4,18 +4,20 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use quorate_api::error::{Error, Result};
 use quorate_api::etcd::names::sampled_key;
 use quorate_api::wire::trace::{Kind, Span};
+use quorate_base::env::sync::Locked;
 use quorate_base::injected::is_injected;
 use quorate_base::types::request::{Answered, Write, WriteAnswer, WriteOutcome};
 use quorate_base::types::transaction::{Step, StepOutcome};
 use quorate_base::types::{RequestId, Timestamp};
 use quorate_storage::shard::command::Answer;
+use quorate_storage::shard::expiry::LateTtls;
 
-use crate::node::replicas::large_work::{Job, Work, large_writes_overloaded};
+use crate::node::replicas::large_work::{Job, Work, large_writes_overloaded, reason_of_wait};
 use crate::node::replicas::pending::{PendingChange, PendingWrite, stopping, writes_overloaded};
 use crate::node::replicas::replica::{Replica, merge_in_progress, undecided};
 use crate::node::replicas::reservations::Claim;
@@ -58,9 +60,36 @@ impl Replica {
         }
     }
 
-    /// While expiry is late, large writes with a time to live wait.
-    pub fn set_expiry_late(&self, is_late: bool) {
-        self.proposer().is_expiry_late.store(is_late, Ordering::Relaxed);
+    /// Whether [`Replica::wait_for_expiry`] may wait.
+    pub fn is_expiry_late(&self) -> bool {
+        self.proposer().is_expiry_late.load(Ordering::Relaxed)
+    }
+
+    /// Waits until a write may add its keys with a late time to live: see `expiry_brake.rs`. Cancel-safe.
+    ///
+    /// # Errors
+    /// `Overloaded` after half of the time, or `Unavailable` if the leader is cut off. The write has had no effect.
+    pub async fn wait_for_expiry(&self, write: &Write, until: Instant) -> Result<()> {
+        let turn = self.expiry_brake().locked().enter(write);
+        let Some(turn) = turn.filter(|_| !is_injected("expiry-not-braked")) else {
+            return Ok(());
+        };
+
+        match timeout(until.saturating_duration_since(Instant::now()) / 2, turn).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(_)) | Err(_) => Err(reason_of_wait(self.group(), expiry_overloaded())),
+        }
+    }
+
+    /// Sets the times to live whose writes wait.
+    pub fn set_late_ttls(&self, late: LateTtls) {
+        self.proposer().is_expiry_late.store(!late.is_empty(), Ordering::Relaxed);
+        self.expiry_brake().locked().set_late(late);
+    }
+
+    /// Gives the waiting writes their share of the keys that are no longer due.
+    pub fn record_expiry_round(&self, deleted_keys: usize) {
+        self.expiry_brake().locked().record_round(deleted_keys);
     }
 
     async fn try_write(&self, write: Write, bounds: Option<u64>, turn: Turn) -> Result<WriteOutcome> {
@@ -178,6 +207,13 @@ impl Replica {
             Some(StepOutcome::Frozen) => Err(merge_in_progress(self.group())),
             Some(outcome) => Ok(outcome),
         }
+    }
+}
+
+fn expiry_overloaded() -> Error {
+    Error::Overloaded {
+        queue: "the shard's queue of writes that wait for the deletion of expired keys".to_string(),
+        retry_after: Duration::from_millis(100),
     }
 }
 
