@@ -32,6 +32,8 @@ use crate::placement::shard::ShardView;
 /// The search for the best move takes no further node once it has compared this many replicas. In a large cluster, comparing all
 /// for each move would cost the product of its nodes and its shards.
 const COMPARED_MAX: usize = 200;
+/// A shard with less than this share of the operations of an overloaded leader is not the cause of the overload.
+const OVERLOADING_PERCENT_MIN: u64 = 10;
 
 /// What is moved between two nodes.
 #[derive(Clone, Copy)]
@@ -460,7 +462,9 @@ fn check_load(
     if shard.measured_for.is_none() {
         return Err(Hold::UnknownLoad);
     }
-    if !draft.scale.has_load() {
+
+    let is_overloading = overloads_leader(draft, shard);
+    if !draft.scale.has_load() && !is_overloading {
         return Ok(());
     }
 
@@ -472,7 +476,7 @@ fn check_load(
     }
 
     // The copy would slow down a busy leader, and the shard may be split or moved for load soon.
-    let is_heavy = shard.work.cost(policy) > policy.merge_operations_max();
+    let is_heavy = is_overloading || shard.work.cost(policy) > policy.merge_operations_max();
     if is_heavy && there.node.is_new {
         return Err(Hold::UnknownLoad);
     }
@@ -492,6 +496,19 @@ fn check_load(
         return Err(balanced(Movable::Leadership, here, there, operations as f64 / there.size));
     }
     Ok(())
+}
+
+/// Whether the shard's leader has no CPU time left, and the shard is a considerable part of its work. Its requests then wait, in
+/// the node or in clients, so its rate of operations is too low a measure of its load.
+fn overloads_leader(draft: &Draft<'_>, shard: &ShardView) -> bool {
+    let Some((_, forecast)) = leader(draft, shard) else {
+        return false;
+    };
+
+    let percent = 100 * draft.load(shard).leader / forecast.operations.max(1);
+    forecast.node.own_percent() >= BUSY_PERCENT
+        && shard.work.cost(draft.policy) > 0
+        && percent >= OVERLOADING_PERCENT_MIN
 }
 
 /// The hold for two nodes whose levels do not differ by more than `needed`.
