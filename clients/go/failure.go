@@ -37,6 +37,7 @@ type failure struct {
 	actualCluster []byte // that of a node that has answered WRONG_CLUSTER
 
 	canRetry        bool
+	staysAtNode bool // the node says that no other one helps
 	retryAfter      time.Duration
 	mayBeApplied    bool
 	isFromNode      bool
@@ -90,8 +91,12 @@ func failureOfStatus(address, text string, encoded []byte) *failure {
 	f := &failure{reason: info.Reason, message: text, field: detail.Invalid.Field, isFromNode: true}
 	f.actualCluster = detail.WrongCluster.Actual
 	f.mayBeApplied = detail.Effect != effectNone || f.reason == "TIMEOUT"
+	retry := detail.Retry
+	if retry < retryHere || retry > retryNever {
+		retry = retryOfOldNode(f.reason, detail)
+	}
+	f.canRetry, f.staysAtNode = retry != retryNever, retry == retryHere
 	if ms := detail.RetryAfterMs; ms != nil {
-		f.canRetry = true
 		f.retryAfter = time.Duration(min(*ms, 1<<32)) * time.Millisecond
 		if f.reason == "CLOCK_AHEAD" {
 			f.clockErrorMs = new(-int64(*ms))
@@ -103,6 +108,19 @@ func failureOfStatus(address, text string, encoded []byte) *failure {
 		f.mayBeApplied = false
 	}
 	return f
+}
+
+// retryOfOldNode stands in for errorDetail.Retry, which nodes of 0.11.0 and before do not send. They mark their limit
+// of connections only by its name.
+func retryOfOldNode(reason string, detail errorDetail) uint32 {
+	switch {
+	case detail.RetryAfterMs == nil:
+		return retryNever
+	case reason == "CLOCK_AHEAD",
+		reason == "OVERLOADED" && !strings.Contains(detail.Overloaded.Queue, "client connections"):
+		return retryHere
+	}
+	return retryElsewhere
 }
 
 func (status googleStatus) find(name string, message any) bool {
@@ -136,11 +154,6 @@ func moreUseful(earlier, later *failure) *failure {
 		return earlier
 	}
 	return later
-}
-
-// staysAtNode reports whether the queue or the clock of the leader is the cause, so that no other node helps.
-func (f *failure) staysAtNode() bool {
-	return f.reason == "OVERLOADED" || f.reason == "CLOCK_AHEAD"
 }
 
 // breaksLink reports whether other requests to the same address would fail too.

@@ -363,16 +363,29 @@ type keyspaceHash struct {
 	Buckets uint32 `pb:"1"`
 }
 
+// The values of errorDetail.Retry.
+const (
+	retryHere      = 1
+	retryElsewhere = 2
+	retryNever     = 3
+)
+
 type errorDetail struct {
 	Effect        uint32             `pb:"1"`
 	RetryAfterMs  *uint64            `pb:"3"`
+	Retry         uint32             `pb:"4"`
 	Invalid       invalidError       `pb:"10"`
+	Overloaded    overloadedError    `pb:"13"`
 	TooLateToKnow tooLateToKnowError `pb:"18"`
 	WrongCluster  wrongClusterError  `pb:"20"`
 }
 
 type invalidError struct {
 	Field string `pb:"1"`
+}
+
+type overloadedError struct {
+	Queue string `pb:"1"`
 }
 
 type wrongClusterError struct {

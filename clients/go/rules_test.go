@@ -17,6 +17,26 @@ import (
 	"time"
 )
 
+const casePause, casePauseMax = 400 * time.Millisecond, 700 * time.Millisecond
+
+// retriesOf says where and when each attempt has followed the one before, as outcomes.txt does.
+func retriesOf(s *script) string {
+	var retries []string
+	for i := 1; i < len(s.addresses); i++ {
+		retry := "other"
+		if s.addresses[i] == s.addresses[i-1] {
+			retry = "same"
+		}
+		if s.gaps[i] > casePauseMax {
+			retry = s.gaps[i].String() + " " + retry
+		} else if s.gaps[i] >= casePause {
+			retry = "pause " + retry
+		}
+		retries = append(retries, retry)
+	}
+	return strings.Join(retries, ", ")
+}
+
 func TestWritesHaveTheOutcomesOfAllLibraries(t *testing.T) {
 	for line := range strings.Lines(string(must(os.ReadFile("../outcomes.txt")))) {
 		attempts, expected, isCase := strings.Cut(strings.TrimSpace(line), "-> ")
@@ -25,7 +45,7 @@ func TestWritesHaveTheOutcomesOfAllLibraries(t *testing.T) {
 		}
 		var answers []any
 		for name := range strings.SplitSeq(attempts, ",") {
-			answers = append(answers, named(strings.TrimSpace(name)))
+			answers = append(answers, namedWithPause(strings.TrimSpace(name), casePause))
 		}
 
 		scripted(t, answers, func(t *testing.T, db *Client, s *script) {
@@ -39,7 +59,8 @@ func TestWritesHaveTheOutcomesOfAllLibraries(t *testing.T) {
 			for i := range s.requests {
 				ids[sent[writeIDs](s, i).Request] = true
 			}
-			equal(t, attempts+result+map[int]string{1: ", one id", 2: ", two ids"}[len(ids)], attempts+expected)
+			result += map[int]string{1: ", one id; ", 2: ", two ids; "}[len(ids)] + retriesOf(s)
+			equal(t, attempts+strings.TrimSuffix(result, "; "), attempts+expected)
 			equal(t, len(s.requests), len(answers))
 		})
 	}

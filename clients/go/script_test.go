@@ -22,6 +22,8 @@ type script struct {
 	answers   []any
 	requests  [][]byte
 	addresses string
+	gaps      []time.Duration // between each request and the end of the one before
+	endedAt   time.Time
 	statuses  map[string]*statusResponse // of the nodes that report one
 
 	statusRefusal *failure // of the other nodes; nil for a broken connection
@@ -63,8 +65,10 @@ func (s *script) watch(ctx context.Context, address string, request []byte) (fun
 	defer s.mu.Unlock()
 	s.requests = append(s.requests, request)
 	s.addresses += address
+	s.gaps = append(s.gaps, time.Since(s.endedAt))
 
 	return func() ([]byte, *failure) {
+		defer s.noteEnd()
 		switch answer := s.take().(type) {
 		case nil:
 			<-ctx.Done()
@@ -75,6 +79,12 @@ func (s *script) watch(ctx context.Context, address string, request []byte) (fun
 			return encode(answer), nil
 		}
 	}, nil
+}
+
+func (s *script) noteEnd() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.endedAt = time.Now()
 }
 
 func (s *script) take() (answer any) {
@@ -115,9 +125,14 @@ type writeIDs struct {
 	Cluster string `pb:"4"`
 }
 
-// named returns the answer with a name of outcomes.txt.
+// named returns the answer with a name of outcomes.txt, without a pause.
 func named(name string) any {
+	return namedWithPause(name, 0)
+}
+
+func namedWithPause(name string, pause time.Duration) any {
 	const hourMs, effectUnknown = 3_600_000, 2
+	name, retry, _ := strings.Cut(name, ":")
 	detail := errorDetail{Effect: effectNone}
 	switch name {
 	case "done":
@@ -141,8 +156,19 @@ func named(name string) any {
 		name, detail.Invalid.Field = "invalid", "request_id"
 	case "wrong_cluster":
 		detail.WrongCluster.Actual = []byte("other")
+	case "full_port":
+		name, detail.RetryAfterMs = "overloaded", new(uint64(0))
+		detail.Overloaded.Queue = "the node's limit of 8 client connections"
 	case "history_lost":
 		name, detail.Invalid.Field = "invalid", "after"
+	}
+
+	detail.Retry = map[string]uint32{"here": retryHere, "elsewhere": retryElsewhere, "never": retryNever}[retry]
+	hasPause := retry == "here" || retry == "elsewhere" || name == "unavailable" || name == "overloaded"
+	if retry == "never" {
+		detail.RetryAfterMs = nil
+	} else if hasPause && name != "clock_ahead" {
+		detail.RetryAfterMs = new(uint64(pause.Milliseconds()))
 	}
 
 	return failureOfStatus("a", "the node says "+name, encode(&googleStatus{[]googleAny{

@@ -313,11 +313,11 @@ func (s *sender) repeat(
 			break
 		}
 
-		if !f.staysAtNode() {
+		if !f.staysAtNode {
 			r.tried = append(r.tried, address)
 			s.routes.leave(address, r.tried)
 		}
-		if f.staysAtNode() || slices.Contains(r.tried, s.routes.next(r.tried)) {
+		if f.staysAtNode || slices.Contains(r.tried, s.routes.next(r.tried)) {
 			s.pause(ctx, &r, f, attempts)
 			r.tried = nil
 		} else if timeLeft(ctx) < min(attemptMin, total/2) {
@@ -349,7 +349,7 @@ func (s *sender) tryLeader(ctx context.Context, r *request, limit time.Duration,
 		return true, nil
 	}
 	s.log.Debug("direct attempt failed", "address", address, "reason", f.reason, "message", f.message)
-	if f.canRetry && !f.staysAtNode() && ctx.Err() == nil && !s.direct.isReplaced(to, address) {
+	if f.canRetry && !f.staysAtNode && ctx.Err() == nil && !s.direct.isReplaced(to, address) {
 		s.direct.forgetLeader(to)
 	}
 	return true, f
@@ -361,7 +361,7 @@ func (s *sender) leaveLeader(ctx context.Context, r *retries, f *failure, began 
 	if hasTimedOut(began, r.limit) {
 		r.timeouts++
 	}
-	if f.staysAtNode() {
+	if f.staysAtNode {
 		s.pause(ctx, r, f, 1)
 	} else if timeLeft(ctx) < attemptMin {
 		s.waitForEnd(ctx)

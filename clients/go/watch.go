@@ -131,7 +131,7 @@ func (w *Watch) receive() *failure {
 	}
 	if w.call.isAbandoned.Load() {
 		f = noAnswer(w.call.address, "the client has moved to another cluster")
-	} else if f.canRetry && !f.staysAtNode() && w.ctx.Err() == nil {
+	} else if f.canRetry && !f.staysAtNode && w.ctx.Err() == nil {
 		w.client.sender.searcher.noteFailure(w.call.address, f, time.Now(), false)
 		w.client.sender.routes.leave(w.call.address, nil)
 	}

@@ -1,6 +1,8 @@
 //! Decides whether, where and when a failed request is repeated. Pure: the remaining time and the random
 //! number are arguments, and [`sender`](super::sender) sends the requests.
 //!
+//! The node says whether and where to retry, with a [`RetryHint`].
+//!
 //! All attempts of a write have the same id, unless the cluster rejects its time before any attempt can have been
 //! applied. If one attempt may have been applied, only a result from the shard is reliable: a later rejection means
 //! only that *that attempt* changed nothing.
@@ -8,6 +10,7 @@
 use std::time::Duration;
 
 use quorate_api::error::{Advice, Effect, Error};
+use quorate_api::wire::retry_hint::RetryHint;
 use quorate_base::types::{NodeId, RequestId};
 
 /// Redirects that are followed without a wait. After more than these in a row, the nodes do not agree on the
@@ -61,23 +64,27 @@ pub enum Next {
     GiveUp,
 }
 
+/// Stands in for the hint if no node has answered, or a node of 0.11.0 or before.
+pub(super) fn default_hint(error: &Error) -> RetryHint {
+    match error {
+        // Those releases mark their limit of connections only by this name.
+        Error::Overloaded { queue, retry_after } if queue.contains("client connections") => {
+            RetryHint::Elsewhere(*retry_after)
+        }
+        _ => RetryHint::of(error),
+    }
+}
+
 /// Decides what to do after a failed attempt.
-pub fn next(error: &Error, situation: AttemptState) -> Next {
-    let (target, after) = match error.advice() {
-        Advice::Fix | Advice::Stop => return Next::GiveUp,
-        Advice::Redirect(node) => {
-            let target = node.map_or(Target::Other, Target::Node);
-            (target, redirect_wait(situation))
+pub fn next(error: &Error, hint: RetryHint, situation: AttemptState) -> Next {
+    let (target, after) = match (hint, error.advice()) {
+        (RetryHint::Never, _) => return Next::GiveUp,
+        (RetryHint::Here(pause), _) => (Target::Same, pause + backoff(situation)),
+        (RetryHint::Elsewhere(Duration::ZERO), Advice::Redirect(node)) => {
+            (node.map_or(Target::Other, Target::Node), redirect_wait(situation))
         }
-        Advice::RetryAfter(wait) => {
-            let target = target_after(error);
-            let wait = if target == Target::Other && situation.untried {
-                Duration::ZERO
-            } else {
-                wait + backoff(situation)
-            };
-            (target, wait)
-        }
+        (RetryHint::Elsewhere(_), _) if situation.untried => (Target::Other, Duration::ZERO),
+        (RetryHint::Elsewhere(pause), _) => (Target::Other, pause + backoff(situation)),
     };
     if after >= situation.left {
         return Next::GiveUp;
@@ -98,27 +105,29 @@ pub fn long_unavailable(error: &Error) -> Option<(&str, Duration)> {
     }
 }
 
-/// The wait before the next attempt of a request that outlasts overload, and has this age. `None`: the error is no overload, or
-/// that has lasted too long.
-pub(super) fn overload_wait(error: &Error, situation: AttemptState, age: Duration) -> Option<Duration> {
-    match error {
-        // A port does not get free permits because this client waits.
-        _ if is_full_port(error) => None,
-        Error::Overloaded { retry_after, .. } if age < OVERLOAD_MAX => {
-            Some(*retry_after + backoff(situation))
+/// The wait before the next attempt of a request that outlasts overload, and has this age. `None`: the error is no overload that
+/// passes while the client waits, or that has lasted too long.
+pub(super) fn overload_wait(
+    error: &Error,
+    hint: RetryHint,
+    situation: AttemptState,
+    age: Duration,
+) -> Option<Duration> {
+    match (error, hint) {
+        (Error::Overloaded { .. }, RetryHint::Here(pause)) if age < OVERLOAD_MAX => {
+            Some(pause + backoff(situation))
         }
         _ => None,
     }
 }
 
-/// Whether the node has refused the connection because it has too many. Nodes name that limit only in this text.
-pub(super) fn is_full_port(error: &Error) -> bool {
-    matches!(error, Error::Overloaded { queue, .. } if queue.contains("client connections"))
-}
-
 /// The next attempt of a request that has waited for others.
-pub fn at_once(error: &Error) -> Next {
-    Next::Again { target: target_after(error), after: Duration::ZERO }
+pub fn at_once(hint: RetryHint) -> Next {
+    match hint {
+        RetryHint::Here(_) => Next::Again { target: Target::Same, after: Duration::ZERO },
+        RetryHint::Elsewhere(_) => Next::Again { target: Target::Other, after: Duration::ZERO },
+        RetryHint::Never => Next::GiveUp,
+    }
 }
 
 /// How long a request that is given up waits before it returns its error. A program that floods a node would otherwise send
@@ -153,7 +162,8 @@ pub fn final_error(error: Error, request: RequestId, may_be_applied: bool) -> Er
     match error {
         // The shard of the first key has checked for earlier attempts.
         Error::Spanning { .. } | Error::NoSum { .. } => error,
-        _ if error == Error::reused_request_id() => error,
+        // The id belongs to another write, or no node accepts it.
+        Error::Invalid { ref field, .. } if field == "request_id" => error,
         Error::Unknown { .. } | Error::TooLateToKnow { .. } => error,
         Error::ClockBehind { retry_window, .. } if may_be_applied => {
             Error::TooLateToKnow { request, retry_window }
@@ -180,32 +190,6 @@ pub fn final_error_of_read(error: Error, earlier: Option<Error>) -> Error {
 
 fn redirect_wait(situation: AttemptState) -> Duration {
     if situation.attempts <= REDIRECTS_AT_ONCE { Duration::ZERO } else { backoff(situation) }
-}
-
-/// Selects another node if the node may be down or partitioned, or has no room for the connection. If the leader's queue is
-/// full or the request id is ahead of its clock, another node does not help.
-fn target_after(error: &Error) -> Target {
-    match error {
-        _ if is_full_port(error) => Target::Other,
-        Error::Overloaded { .. } | Error::ClockAhead { .. } => Target::Same,
-        Error::Unavailable { .. } | Error::Unknown { .. } | Error::Timeout { .. } => Target::Other,
-        Error::Invalid { .. }
-        | Error::NotLeader { .. }
-        | Error::NoSpace { .. }
-        | Error::KeyspaceFull { .. }
-        | Error::ClockBehind { .. }
-        | Error::TooLateToKnow { .. }
-        | Error::StaleEpoch { .. }
-        | Error::Spanning { .. }
-        | Error::NoSum { .. }
-        | Error::WrongCluster { .. }
-        | Error::WrongNode { .. }
-        | Error::NotFound { .. }
-        | Error::NoKeyspace { .. }
-        | Error::Unauthenticated { .. }
-        | Error::PermissionDenied { .. }
-        | Error::Internal(_) => Target::Other,
-    }
 }
 
 /// Doubles with each attempt up to [`BACKOFF_MAX`]. The jitter reduces it by up to half.
@@ -277,6 +261,7 @@ mod tests {
     fn check(error: Error, attempts: u32, untried: bool, left_ms: u64, expected: &str) {
         let next = next(
             &error,
+            default_hint(&error),
             AttemptState { attempts, untried, left: Duration::from_millis(left_ms), jitter: 0.0 },
         );
         let shown = match next {
@@ -367,7 +352,7 @@ mod tests {
             let error = &every_error()[case];
             let left = Duration::from_millis(left_ms);
             let Next::Again { target, after } =
-                next(error, AttemptState { attempts, untried, left, jitter })
+                next(error, default_hint(error), AttemptState { attempts, untried, left, jitter })
             else {
                 return Ok(());
             };
@@ -385,20 +370,12 @@ mod tests {
     }
 
     #[test]
-    fn a_full_port_is_left_for_another_node_at_once() {
-        let state = AttemptState { attempts: 1, untried: true, left: Duration::from_secs(1), jitter: 0.0 };
-        let queue = "the node's limit of 8 client connections".into();
-        let full_port = Error::Overloaded { queue, retry_after: Duration::from_millis(100) };
-        assert_eq!(next(&full_port, state), Next::Again { target: Target::Other, after: Duration::ZERO });
-    }
-
-    #[test]
     fn a_load_outlasts_neither_a_long_overload_nor_a_full_port() {
         let state = AttemptState { attempts: 1, untried: false, left: Duration::ZERO, jitter: 0.0 };
-        assert!(overload_wait(&overloaded(100), state, OVERLOAD_MAX / 2).is_some());
-        assert_eq!(overload_wait(&overloaded(100), state, OVERLOAD_MAX), None);
-        let queue = "the node's limit of 8 client connections".into();
-        let full_port = Error::Overloaded { queue, retry_after: Duration::from_millis(100) };
-        assert_eq!(overload_wait(&full_port, state, Duration::ZERO), None);
+        let pause = Duration::from_millis(100);
+        let wait = |hint, age| overload_wait(&overloaded(100), hint, state, age);
+        assert!(wait(RetryHint::Here(pause), OVERLOAD_MAX / 2).is_some());
+        assert_eq!(wait(RetryHint::Here(pause), OVERLOAD_MAX), None);
+        assert_eq!(wait(RetryHint::Elsewhere(pause), Duration::ZERO), None);
     }
 }

@@ -35,6 +35,7 @@ use crate::wire::request::{
     AdminRequest, AppendRequest, AppendResponse, Call, Channel, InternalRequest, InternalResponse,
     RaftRequest, RaftResponse, Request, Response, Route, RoutingRequest, Service, SnapshotHeader,
 };
+use crate::wire::retry_hint::CallFailure;
 use crate::wire::status::{HTTP_PORT, REQUIRES_TLS, SentCall};
 use crate::wire::streams::StreamTarget;
 use crate::wire::tls::directory::{ClientTls, NodeTls, OutgoingTls};
@@ -326,12 +327,12 @@ impl Target {
 /// Another node, as a [`Service`].
 struct Remote(Target);
 
-impl Service for Remote {
-    fn call(&self, call: Call) -> BoxFuture<'static, Result<Response>> {
+impl Remote {
+    fn answer(&self, call: Call) -> impl Future<Output = Result<Response, CallFailure>> + Send + use<> {
         let found = self.0.find();
         async move {
             let peer = found?;
-            match call.request {
+            let answer = match call.request {
                 Request::Raft(route, RaftRequest::Append(append)) => {
                     let heartbeat = async |stream: &FrameStream| stream.heartbeat(route, append).await;
                     let answer = framed(&peer, heartbeat, call.deadline).await;
@@ -357,13 +358,25 @@ impl Service for Remote {
                     let positions = framed(&peer, question, call.deadline).await;
                     positions.map(|positions| Response::Internal(InternalResponse::ReadPositions(positions)))
                 }
-                request => match &peer.token {
-                    Some(token) => send_with_token(&peer, token, Call { request, ..call }).boxed().await,
-                    None => send(&peer, Call { request, ..call }).await,
-                },
-            }
+                request => {
+                    return match &peer.token {
+                        Some(token) => send_with_token(&peer, token, Call { request, ..call }).boxed().await,
+                        None => send(&peer, Call { request, ..call }).await,
+                    };
+                }
+            };
+            answer.map_err(CallFailure::from)
         }
-        .boxed()
+    }
+}
+
+impl Service for Remote {
+    fn call(&self, call: Call) -> BoxFuture<'static, Result<Response>> {
+        self.answer(call).map(|answer| answer.map_err(|failure| failure.error)).boxed()
+    }
+
+    fn call_with_hint(&self, call: Call) -> BoxFuture<'static, Result<Response, CallFailure>> {
+        self.answer(call).boxed()
     }
 
     /// Asks with gRPC's health check, which needs no credentials.
@@ -413,19 +426,20 @@ async fn is_ready(peer: &Peer, deadline: Duration) -> Result<bool> {
 }
 
 /// The refusal of a token is not final if the token was replaced meanwhile. A watch can wait at a node for longer than its token lasts.
-async fn send_with_token(peer: &Peer, token: &UserToken, call: Call) -> Result<Response> {
+async fn send_with_token(peer: &Peer, token: &UserToken, call: Call) -> Result<Response, CallFailure> {
     token.refresh().await;
     let generation = token.generation();
     let answer = send(peer, call).await;
 
-    if matches!(answer, Err(Error::Unauthenticated { .. })) && token.is_replaced(generation).await {
-        return Err(Error::unavailable(&peer.what, "the token was replaced during the request; retry"));
+    let is_refused = matches!(answer, Err(CallFailure { error: Error::Unauthenticated { .. }, .. }));
+    if is_refused && token.is_replaced(generation).await {
+        return Err(Error::unavailable(&peer.what, "the token was replaced during the request; retry").into());
     }
     answer
 }
 
 /// Sends a request through a stream if possible, and otherwise as a call.
-async fn send(peer: &Peer, call: Call) -> Result<Response> {
+async fn send(peer: &Peer, call: Call) -> Result<Response, CallFailure> {
     let deadline = Instant::now() + call.deadline.min(DEADLINE_MAX);
     let sent = SentCall { what: &peer.what, write: call.request.write_id(), deadline: call.deadline };
     let span = Span::child(if call.forwarded { "forward" } else { "send" }, Kind::Client);
@@ -441,7 +455,7 @@ async fn send(peer: &Peer, call: Call) -> Result<Response> {
         let connector = connector_of(peer, &call.request);
         let opening = streams.open(connector, &peer.what, || peer.headers());
         let stream = timeout_at(deadline, opening).await.map_err(|_| connector.not_connected())??;
-        return stream.call(call.request, sent, deadline).await;
+        return stream.call(call.request, sent, deadline).await.map_err(CallFailure::from);
     }
     // Boxed, because its state is several times as large as that of the streams.
     send_as_call(peer, call, is_large, span, sent, deadline).boxed().await
@@ -454,7 +468,7 @@ async fn send_as_call(
     span: Option<Span>,
     sent: SentCall<'_>,
     deadline: Instant,
-) -> Result<Response> {
+) -> Result<Response, CallFailure> {
     let apart = peer.client_connectors.as_ref().and_then(|connectors| connectors.of(&call, is_large));
     let connector = apart.as_ref().unwrap_or_else(|| connector_of(peer, &call.request));
     let connection =
@@ -476,10 +490,11 @@ async fn send_as_call(
         Ok(Ok(response)) => Ok(response),
         Ok(Err(Failure::Status(status))) => {
             connector.check(&connection, &status);
-            Err(peer.error_of_call(sent.failed(&status)))
+            let CallFailure { error, hint } = sent.failed_with_hint(&status);
+            Err(CallFailure { error: peer.error_of_call(error), hint })
         }
-        Ok(Err(Failure::Answer(error))) => Err(sent.unreadable(&error)),
-        Err(_elapsed) => Err(sent.timed_out()),
+        Ok(Err(Failure::Answer(error))) => Err(sent.unreadable(&error).into()),
+        Err(_elapsed) => Err(sent.timed_out().into()),
     }
 }
 

@@ -23,7 +23,7 @@ use crate::wire::convert::{group_number, group_of};
 use crate::wire::proto::v1;
 use crate::wire::proto::v1::error_detail::Kind;
 use crate::wire::proto::v1::numbered_answer::Failure;
-use crate::wire::retry_hint::RetryHint;
+use crate::wire::retry_hint::{CallFailure, RetryHint};
 
 /// What a client without TLS is told when it connects to a port with TLS.
 pub const REQUIRES_TLS: &str = "this port requires TLS; use --tls-dir";
@@ -370,6 +370,11 @@ impl SentCall<'_> {
             return Error::Unknown { request, reason };
         }
         self.failed_without_effect(status)
+    }
+
+    /// Like [`SentCall::failed`], with the hint of the receiver.
+    pub(super) fn failed_with_hint(&self, status: &Status) -> CallFailure {
+        CallFailure { error: self.failed(status), hint: hint_of(status) }
     }
 
     /// The error of a call without a response in time.

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{Call, KeyRequest, KeyspaceRequest, Request, Response};
+use quorate_api::wire::retry_hint::CallFailure;
 use quorate_base::env::tasks::spawn;
 use quorate_base::types::ClusterId;
 
@@ -36,7 +37,7 @@ pub(super) struct AttemptOutcome {
     pub(super) address: String,
     /// The cluster that the request has named.
     pub(super) cluster: Option<ClusterId>,
-    pub(super) answer: Result<Response>,
+    pub(super) answer: Result<Response, CallFailure>,
     /// The time until it failed, without the wait for a permit. Not measured for a success.
     pub(super) took: Duration,
 }
@@ -92,7 +93,12 @@ impl Sender {
             Ok(permit) => permit,
             // Such a request outlasts the overload of its own client like that of a node.
             Err(error) if self.outlasts_overload => {
-                return Ok(AttemptOutcome { address, cluster, answer: Err(error), took: Duration::ZERO });
+                return Ok(AttemptOutcome {
+                    address,
+                    cluster,
+                    answer: Err(error.into()),
+                    took: Duration::ZERO,
+                });
             }
             Err(error) => return Err(error),
         };
@@ -125,7 +131,8 @@ impl Sender {
     ) -> AttemptOutcome {
         let began = Instant::now();
         let left = times.end.saturating_duration_since(began);
-        let answer = self.call(&address, request, cluster, times.limit.max(permit.patience()), left).await;
+        let answer =
+            self.call_with_hint(&address, request, cluster, times.limit.max(permit.patience()), left).await;
         let took = if answer.is_ok() {
             permit.succeed(began, times.queued);
             Duration::ZERO
@@ -153,16 +160,27 @@ impl Sender {
         limit: Duration,
         left: Duration,
     ) -> Result<Response> {
+        self.call_with_hint(address, request, cluster, limit, left).await.map_err(|failure| failure.error)
+    }
+
+    async fn call_with_hint(
+        &self,
+        address: &str,
+        request: &Request,
+        cluster: Option<ClusterId>,
+        limit: Duration,
+        left: Duration,
+    ) -> Result<Response, CallFailure> {
         let deadline = left.min(limit);
         let call = Call { request: request.clone(), deadline, forwarded: false, cluster };
 
-        let answer = self.channel.address(address).call(call);
+        let answer = self.channel.address(address).call_with_hint(call);
         match tokio::time::timeout(left.min(deadline + ATTEMPT_GRACE), answer).await {
-            Ok(Err(error)) if self.with_routes(|routes| routes.cluster_at(address).is_some()) => {
-                Err(error_at_learned(address, request, error))
+            Ok(Err(failure)) if self.with_routes(|routes| routes.cluster_at(address).is_some()) => {
+                Err(failure_at_learned(address, request, failure))
             }
             Ok(answer) => answer,
-            Err(_) => Err(no_answer(address, request, deadline)),
+            Err(_) => Err(no_answer(address, request, deadline).into()),
         }
     }
 }
@@ -173,16 +191,18 @@ pub(super) fn other_cluster_at(address: &str) -> Error {
 
 /// Another program may respond at an address that was reported by a node. Then continue with the addresses given by
 /// the caller.
-fn error_at_learned(address: &str, request: &Request, error: Error) -> Error {
+fn failure_at_learned(address: &str, request: &Request, failure: CallFailure) -> CallFailure {
     let is_read = match request {
         Request::Keys(request) | Request::Keyspace(KeyspaceRequest { request, .. }) => {
             request.read_kind().is_some()
         }
         _ => false,
     };
-    match error {
-        Error::Internal(reason) if is_read => Error::unavailable(address, reason),
-        error => error,
+    match failure {
+        CallFailure { error: Error::Internal(reason), .. } if is_read => {
+            Error::unavailable(address, reason).into()
+        }
+        failure => failure,
     }
 }
 

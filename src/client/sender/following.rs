@@ -7,6 +7,7 @@ use tokio::time::{Instant, timeout_at};
 
 use quorate_api::error::{Advice, Error, Result};
 use quorate_api::wire::request::Request;
+use quorate_api::wire::retry_hint::CallFailure;
 use quorate_base::types::ClusterId;
 
 use super::Sender;
@@ -31,12 +32,12 @@ impl Sender {
         loop {
             let cluster = retries.bound_cluster.or_else(|| self.known_cluster());
             let mut outcome = self.attempt_with_permit(address, request, cluster, times).await?;
-            let Err(Error::WrongCluster { actual, .. }) = outcome.answer else {
+            let Err(CallFailure { error: Error::WrongCluster { actual, .. }, .. }) = outcome.answer else {
                 return Ok(outcome);
             };
 
             if has_followed || !Box::pin(self.maybe_follow(&outcome.address, actual, end)).await {
-                outcome.answer = Err(other_cluster_at(&outcome.address));
+                outcome.answer = Err(other_cluster_at(&outcome.address).into());
                 return Ok(outcome);
             }
             if retries.bound_cluster.is_some() || self.options.cluster.is_some() {

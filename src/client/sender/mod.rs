@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::{Audience, Channel, Request, Response, TypedRequest};
+use quorate_api::wire::retry_hint::RetryHint;
 use quorate_base::env::sync::Locked;
 use quorate_base::types::{ClusterId, KeyRange, RequestId};
 
@@ -237,7 +238,7 @@ impl Sender {
             let state = retries.prepare_next(&failed, began.elapsed(), address_count, self.ids.jitter());
 
             if self.outlasts_overload
-                && let Some(wait) = retry::overload_wait(&failed.error, state, began.elapsed())
+                && let Some(wait) = retry::overload_wait(&failed.error, failed.hint, state, began.elapsed())
             {
                 sleep(wait).await;
                 retries.restart(began.elapsed());
@@ -276,7 +277,7 @@ impl Sender {
                     Err(error @ Error::Invalid { .. }) => {
                         return Err(retries.error_before_attempt(error, request.write_id()));
                     }
-                    Err(error) => return Ok(Err(FailedAttempt { address, error, took: Duration::ZERO })),
+                    Err(error) => return Ok(Err(FailedAttempt::new(address, error.into(), Duration::ZERO))),
                 };
         }
 
@@ -284,24 +285,24 @@ impl Sender {
         let AttemptOutcome { address, cluster, answer, took } =
             outcome.map_err(|error| retries.error_before_attempt(error, request.write_id()))?;
 
-        let error = match answer {
+        let failed = match answer {
             Ok(response) => {
                 self.with_routes(Routes::end_open_choice);
                 self.record_response(&address, request, &response);
                 return Ok(Ok(response));
             }
-            Err(error) => error,
+            Err(failure) => FailedAttempt::new(address, failure, took),
         };
-        self.record_error(&address, &error, request.write_id());
-        if request.write_id().is_some() && retry::may_have_happened(&error) {
+        self.record_error(&failed.address, &failed.error, failed.hint, request.write_id());
+        if request.write_id().is_some() && retry::may_have_happened(&failed.error) {
             retries.bound_cluster = cluster.or_else(|| self.known_cluster());
         }
 
         // This error comes from the leader of placement, so it is final.
-        if is_about_placement(request) && matches!(error, Error::NotFound { .. }) {
-            return Err(error);
+        if is_about_placement(request) && matches!(failed.error, Error::NotFound { .. }) {
+            return Err(failed.error);
         }
-        Ok(Err(FailedAttempt { address, error, took }))
+        Ok(Err(failed))
     }
 
     /// The address of a node that answers, if the attempt has met a silent one.
@@ -311,7 +312,8 @@ impl Sender {
         retries: &mut Retries,
         began: Instant,
     ) -> Option<String> {
-        if !is_silence(&failed.address, &failed.error, failed.took) {
+        let may_leave = matches!(failed.hint, RetryHint::Elsewhere(_));
+        if !may_leave || !is_silence(&failed.address, &failed.error, failed.took) {
             return None;
         }
 
@@ -336,7 +338,7 @@ impl Sender {
     /// one, or waits in the line until it can.
     async fn decide(
         &self,
-        FailedAttempt { address, error, .. }: &FailedAttempt,
+        FailedAttempt { address, error, hint, .. }: &FailedAttempt,
         request: &Request,
         mut state: AttemptState,
         end: Instant,
@@ -346,17 +348,17 @@ impl Sender {
             let line = self.probes.line(what, error, address, request);
             *probe = line.probe(probe.take());
             state.untried &= line.asks_all();
-            if !matches!(retry::next(error, state), Next::Again { after: Duration::ZERO, .. }) {
+            if !matches!(retry::next(error, *hint, state), Next::Again { after: Duration::ZERO, .. }) {
                 *probe = probe.take().and_then(|probe| probe.pause(pause));
             }
 
             if probe.is_none() {
                 *probe = line.wait(end).await;
-                return if probe.is_some() { retry::at_once(error) } else { Next::GiveUp };
+                return if probe.is_some() { retry::at_once(*hint) } else { Next::GiveUp };
             }
         }
 
-        let next = retry::next(error, state);
+        let next = retry::next(error, *hint, state);
         let wait = retry::wait_before_error(error, state.left);
         if next == Next::GiveUp && !wait.is_zero() {
             sleep(wait).await;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_api::error::Error;
 use quorate_api::wire::request::Request;
+use quorate_api::wire::retry_hint::{CallFailure, RetryHint};
 use quorate_base::types::{ClusterId, RequestId};
 
 use crate::attempts::Attempts;
@@ -46,7 +47,16 @@ pub(super) struct Retries {
 pub(super) struct FailedAttempt {
     pub(super) address: String,
     pub(super) error: Error,
+    pub(super) hint: RetryHint,
     pub(super) took: Duration,
+}
+
+impl FailedAttempt {
+    pub(super) fn new(address: String, failure: CallFailure, took: Duration) -> FailedAttempt {
+        let CallFailure { error, hint } = failure;
+        let hint = hint.unwrap_or_else(|| retry::default_hint(&error));
+        FailedAttempt { address, error, hint, took }
+    }
 }
 
 impl Retries {
@@ -183,9 +193,9 @@ mod tests {
             let mut retries = Retries::new(&request, Duration::from_secs(10), Duration::from_secs(2));
 
             let error = Error::Overloaded { queue: "s1".to_owned(), retry_after: Duration::ZERO };
-            let failed = FailedAttempt { address: "n1".to_owned(), error, took: Duration::ZERO };
+            let failed = FailedAttempt::new("n1".to_owned(), error.into(), Duration::ZERO);
             let state = retries.prepare_next(&failed, Duration::from_millis(age_ms), 1, 0.0);
-            retry::next(&failed.error, state) != retry::Next::GiveUp
+            retry::next(&failed.error, failed.hint, state) != retry::Next::GiveUp
         };
         assert!(is_repeated(60_000, 8_900) && is_repeated(100, 9_100));
         assert!(!is_repeated(60_000, 9_100));
@@ -199,7 +209,7 @@ mod tests {
         let mut retries = Retries::new(&request, 10 * second, second);
         for _ in 0..20 {
             let error = Error::unavailable("n1", "connection refused");
-            retries.note_failure(&FailedAttempt { address: "n1".to_owned(), error, took: Duration::ZERO });
+            retries.note_failure(&FailedAttempt::new("n1".to_owned(), error.into(), Duration::ZERO));
         }
 
         let too_old = Error::ClockBehind { by: 2 * second, retry_window: 300 * second };

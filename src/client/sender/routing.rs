@@ -11,6 +11,7 @@ use quorate_api::error::Error;
 use quorate_api::wire::request::{
     AdminRequest, AdminResponse, Request, Response, RoutingRequest, StatusQuery,
 };
+use quorate_api::wire::retry_hint::RetryHint;
 use quorate_base::env::sync::Locked;
 use quorate_base::env::tasks::spawn;
 use quorate_base::types::request::Answered;
@@ -248,22 +249,29 @@ impl Sender {
     }
 
     /// Updates the routes or the time for request ids from an error.
-    pub(super) fn record_error(&self, address: &str, error: &Error, write_id: Option<RequestId>) {
+    pub(super) fn record_error(
+        &self,
+        address: &str,
+        error: &Error,
+        hint: RetryHint,
+        write_id: Option<RequestId>,
+    ) {
         match error {
             Error::NotLeader { group, leader } => {
                 self.with_routes(|routes| routes.redirected(*group, *leader));
             }
-            Error::Unavailable { .. } | Error::Timeout { .. } | Error::Unknown { .. } => {
+            Error::Unavailable { .. }
+            | Error::Timeout { .. }
+            | Error::Unknown { .. }
+            | Error::Overloaded { .. }
+                if matches!(hint, RetryHint::Elsewhere(_)) =>
+            {
                 let now_ms = self.now_ms();
                 self.with_routes(|routes| routes.failed(address, now_ms));
                 // The next probe may be another request, and another node may have a majority.
                 if retry::long_unavailable(error).is_some() {
                     self.with_routes(|routes| routes.next_entry(address));
                 }
-            }
-            Error::Overloaded { .. } if retry::is_full_port(error) => {
-                let now_ms = self.now_ms();
-                self.with_routes(|routes| routes.failed(address, now_ms));
             }
             Error::ClockAhead { .. } | Error::ClockBehind { .. } => {
                 if let Some(id) = write_id.and_then(|id| retry::replacement(error, id)) {
@@ -276,6 +284,9 @@ impl Sender {
                 }
             }),
             Error::Invalid { .. }
+            | Error::Unavailable { .. }
+            | Error::Timeout { .. }
+            | Error::Unknown { .. }
             | Error::Overloaded { .. }
             | Error::NoSpace { .. }
             | Error::KeyspaceFull { .. }

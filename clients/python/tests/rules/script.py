@@ -39,10 +39,11 @@ SERVING, NOT_SERVING = b"\x08\x01", b"\x08\x02"
 BROKEN = failures.of_status("a", "connection reset", b"")
 
 
-def status_of(kind, retry_ms=None, effect=EFFECT_NONE, **fields):
+def status_of(kind, retry_ms=None, effect=EFFECT_NONE, retry=None, **fields):
     """The details of a status as a node sends them."""
     status = Status()
-    status.details.add().Pack(ErrorDetail(effect=effect, retry_after_ms=retry_ms, **{kind: fields}))
+    detail = ErrorDetail(effect=effect, retry_after_ms=retry_ms, retry=retry, **{kind: fields})
+    status.details.add().Pack(detail)
     return status.SerializeToString()
 
 

@@ -14,7 +14,7 @@ from quorate import ops
 from quorate._rules.arguments import key_range
 from quorate._rules.effects import Environment
 from quorate._rules.ids import RequestIds, wall_ms_of
-from quorate.v1.error_pb2 import EFFECT_UNKNOWN
+from quorate.v1.error_pb2 import EFFECT_NONE, EFFECT_UNKNOWN
 from quorate.v1.kv_pb2 import ROLE_FOLLOWER, ROLE_LEADER, DeleteRangeResponse
 
 from .script import BROKEN, NO_LEADER, SILENCE, UNKNOWN, WALL_MS, Script, condition_failed, done, refusal
@@ -49,24 +49,57 @@ def test_ids_follow_the_clock_of_leaders_only(role, offset_ms):
     assert wall_ms_of(ids(script)[1]) == WALL_MS + offset_ms
 
 
-ANSWERS = {
-    "done": done(),
-    "broken": BROKEN,
-    "silence": SILENCE,
-    "unknown": UNKNOWN,
-    "clock_ahead": AHEAD,
-    "clock_behind": BEHIND,
-    "reused_id": refusal("invalid", field="request_id"),
-    **{kind: refusal(kind, 0) for kind in ("unavailable", "not_leader", "overloaded", "timeout")},
-    **{kind: refusal(kind, None, EFFECT_UNKNOWN) for kind in ("internal", "too_late_to_know")},
+PAUSE_MS, PAUSE_MAX_MS = 400, 700
+ANSWERS = {"done": done(), "broken": BROKEN, "silence": SILENCE}
+PAUSES_MS = {
+    **dict.fromkeys(("unavailable", "overloaded", "full_port"), PAUSE_MS),
+    **{"not_leader": 0, "timeout": 50, "unknown": 50, "clock_ahead": HOUR_MS},
 }
+DETAILS = {
+    "clock_behind": ("too_late_to_know", {"behind_ms": HOUR_MS}),
+    "reused_id": ("invalid", {"field": "request_id"}),
+    "full_port": ("overloaded", {"queue": "the node's limit of 8 client connections"}),
+}
+
+
+def named(attempt):
+    """The answer with a name of outcomes.txt."""
+    name, _, retry = attempt.partition(":")
+    kind, fields = DETAILS.get(name, (name, {}))
+    effect = EFFECT_UNKNOWN if kind in ("unknown", "internal", "too_late_to_know") else EFFECT_NONE
+    pause_ms = PAUSES_MS.get(name)
+    if retry:
+        pause_ms = None if retry == "never" else max(pause_ms or 0, PAUSE_MS)
+    retry = f"RETRY_{(retry or 'unspecified').upper()}"
+    return ANSWERS.get(name) or refusal(kind, pause_ms, effect, retry, **fields)
+
+
+class TimedScript(Script):
+    """Records when each attempt begins and ends."""
+
+    def __init__(self, *answers):
+        super().__init__(*answers)
+        self.times = []
+
+    def answer(self, timeout):
+        began = self.time
+        answer = super().answer(timeout)
+        self.times.append((began, self.time))
+        return answer
+
+    def retries(self):
+        for index in range(1, len(self.times)):
+            target = "same" if self.addresses[index] == self.addresses[index - 1] else "other"
+            gap_ms = 1000 * (self.times[index][0] - self.times[index - 1][1])
+            pause = "pause" if gap_ms <= PAUSE_MAX_MS else f"{gap_ms} ms"
+            yield target if gap_ms < PAUSE_MS else f"{pause} {target}"
 
 
 def test_writes_have_the_outcomes_of_all_libraries():
     cases = re.findall(r"(?m)^(\w.*?) +-> (.*)", (Path(__file__).parents[3] / "outcomes.txt").read_text())
     assert cases
     for attempts, expected in cases:
-        script = Script(*(ANSWERS.get(name) or refusal(name) for name in attempts.split(", ")))
+        script = TimedScript(*map(named, attempts.split(", ")))
         try:
             result = put(script) and "done"
         except quorate.UnknownOutcome as error:
@@ -75,7 +108,8 @@ def test_writes_have_the_outcomes_of_all_libraries():
         except quorate.QuorateError as error:
             result = error.reason.lower()
         count = {1: "one id", 2: "two ids"}[len(set(ids(script)))]
-        assert (f"{result}, {count}", len(script.answers)) == (expected, 0), attempts
+        actual = f"{result}, {count}; {', '.join(script.retries())}".removesuffix("; ")
+        assert (actual, len(script.answers)) == (expected, 0), attempts
 
 
 def test_node_that_was_never_reached_does_not_make_a_write_uncertain():

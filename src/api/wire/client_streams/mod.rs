@@ -23,6 +23,7 @@ use crate::wire::proto::v1;
 use crate::wire::proto::v1::numbered_answer::Kind as Answer;
 use crate::wire::proto::v1::numbered_request::Kind;
 use crate::wire::request::{Call, KeyRequest, KeyResponse, Request};
+use crate::wire::retry_hint::CallFailure;
 use crate::wire::status::{SentCall, of_failure};
 use crate::wire::streams::StreamTarget;
 use crate::wire::token::UserToken;
@@ -62,7 +63,7 @@ impl ClientStreams {
         span: Option<&Span>,
         sent: SentCall<'_>,
         deadline: Instant,
-    ) -> Result<Option<KeyResponse>> {
+    ) -> Result<Option<KeyResponse>, CallFailure> {
         let Some((request, keyspace)) = key_request(call) else { return Ok(None) };
         let Some(stream) = self.stream_for(request, deadline).await else { return Ok(None) };
 
@@ -88,9 +89,11 @@ impl ClientStreams {
             Answer::Failure(failure) => {
                 let status = of_failure(failure);
                 stream.check(&status);
-                Err(sent.failed(&status))
+                Err(sent.failed_with_hint(&status))
             }
-            answer => decode_response(request, answer).map(Some).map_err(|error| sent.unreadable(&error)),
+            answer => {
+                decode_response(request, answer).map(Some).map_err(|error| sent.unreadable(&error).into())
+            }
         }
     }
 

@@ -23,11 +23,18 @@ use crate::wire::request::{
     AdminRequest, AppendRequest, AppendResponse, Audience, Request, Response, Route, SnapshotHeader,
     StatusQuery, TypedRequest,
 };
+use crate::wire::retry_hint::CallFailure;
 
 /// The requests that a node answers.
 pub trait Service: Send + Sync + 'static {
     /// Answers one request, with an error at its deadline. Cancel-safe, but a dropped call may have taken effect.
     fn call(&self, call: Call) -> BoxFuture<'static, Result<Response>>;
+
+    /// Like [`Service::call`], and an error comes with the node's hint for a retry. By default there is none, so a service that
+    /// wraps another one must pass this call on.
+    fn call_with_hint(&self, call: Call) -> BoxFuture<'static, Result<Response, CallFailure>> {
+        self.call(call).map(|answer| answer.map_err(CallFailure::from)).boxed()
+    }
 
     /// Checks whether a caller is known and has a level, before its request is read. By default, every caller is
     /// accepted.

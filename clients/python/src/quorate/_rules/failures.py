@@ -11,7 +11,7 @@ from google.protobuf.message import DecodeError
 from google.rpc.status_pb2 import Status
 
 from quorate.errors import Denied, Full, HistoryLost, Invalid, QuorateError, Unavailable
-from quorate.v1.error_pb2 import EFFECT_NONE, ErrorDetail
+from quorate.v1.error_pb2 import EFFECT_NONE, RETRY_ELSEWHERE, RETRY_HERE, RETRY_NEVER, ErrorDetail, Retry
 
 RETRY_SOON = 0.05
 # A failure after this time without an answer is no refusal of the connection.
@@ -58,6 +58,8 @@ class Failure:
     """Whether nothing at all has come back, as from a paused node or an address that drops packets."""
     is_cluster_replaced: bool = False
     """Whether the request belongs to a cluster that the client has left."""
+    stays_at_node: bool = False
+    """Whether the node says that no other one helps."""
     leader: str = ""
     """The address of a direct attempt. Such a failure says nothing about the client's own node."""
 
@@ -119,16 +121,29 @@ def of_status(address: str, text: str, trailer: bytes) -> Failure:
         return replace(failure, is_unimplemented=text == "UNIMPLEMENTED")
     kind = detail.WhichOneof("kind") or "other"
     is_behind = detail.too_late_to_know.HasField("behind_ms")
+    is_known = detail.retry in (RETRY_HERE, RETRY_ELSEWHERE, RETRY_NEVER)
+    retry = detail.retry if is_known else _retry_of_old_node(kind, detail)
     return Failure(
         reason="UNKNOWN_OUTCOME" if kind == "unknown" else kind.upper(),
         message=text,
-        retry_after=detail.retry_after_ms / 1000 if detail.HasField("retry_after_ms") else None,
+        retry_after=None if retry == RETRY_NEVER else detail.retry_after_ms / 1000,
+        stays_at_node=retry == RETRY_HERE,
         # A write can be applied after a timeout. With `behind_ms`, the effect refers to earlier attempts.
         may_be_applied=kind == "timeout" or (detail.effect != EFFECT_NONE and not is_behind),
         subject=detail.unavailable.what or detail.overloaded.queue or detail.invalid.field,
         clock_error_ms=_clock_error_ms(detail),
         actual_cluster=detail.wrong_cluster.actual,
     )
+
+
+def _retry_of_old_node(kind: str, detail: ErrorDetail) -> Retry:
+    """Stands in for `ErrorDetail.retry`, which nodes of 0.11.0 and before do not send."""
+    if not detail.HasField("retry_after_ms"):
+        return RETRY_NEVER
+    # They mark their limit of connections only by this name.
+    if "client connections" in detail.overloaded.queue:
+        return RETRY_ELSEWHERE
+    return RETRY_HERE if kind in ("overloaded", "clock_ahead") else RETRY_ELSEWHERE
 
 
 def _with_advice_on_port(text: str) -> str:

@@ -316,7 +316,7 @@ class Shortcut:
         if failure.reason in _REFUSALS_IN_DOUBT:
             message = f"{peer.address}: {failure.message}"
             failure = replace(failure, reason="UNAVAILABLE", message=message, retry_after=RETRY_SOON)
-        elif failure.retry_after is not None and not retries.stays_at_node(failure):
+        elif failure.retry_after is not None and not failure.stays_at_node:
             self._doubt_route()
         return replace(failure, leader=peer.address)
 

@@ -41,13 +41,8 @@ def doubled(first: float, most: float, count: int, jitter: float) -> float:
     return min(first * 2.0 ** min(count - 1, 10), most) * (1 - jitter / 2)
 
 
-def stays_at_node(failure: Failure) -> bool:
-    """Whether the cause is the queue or the clock of the leader, so that another node does not help."""
-    return failure.reason in ("OVERLOADED", "CLOCK_AHEAD")
-
-
 def wait_before_retry(failure: Failure, attempts: int, has_untried: bool, jitter: float) -> float:
-    if has_untried and not stays_at_node(failure):
+    if has_untried and not failure.stays_at_node:
         return 0
     return (failure.retry_after or 0) + doubled(BACKOFF_FIRST, BACKOFF_MAX, attempts, jitter)
 

@@ -455,14 +455,14 @@ class Sender:
     def _prepare_retry(self, progress: _Progress, failure: Failure) -> Steps[bool]:
         """Selects the node for the next attempt, and waits. Returns whether there is time for it."""
         progress.attempted[failure.leader or progress.address] = None
-        if failure.leader and not retries.stays_at_node(failure):
+        if failure.leader and not failure.stays_at_node:
             progress.address = self.routes.current
             return self.time_left(progress.deadline) >= retries.ATTEMPT_MIN
 
         progress.attempts += 1
         progress.tried_since_wait.add(progress.address)
         has_untried = self.routes.has_untried(progress.tried_since_wait)
-        if not retries.stays_at_node(failure):
+        if not failure.stays_at_node:
             progress.address = self.routes.leave(progress.address, progress.tried_since_wait)
         if retries.is_long_refusal(failure):
             progress.place.join(failure.subject)
@@ -475,7 +475,7 @@ class Sender:
         if wait:
             yield Sleep(wait)
             progress.tried_since_wait.clear()
-            if not retries.stays_at_node(failure):
+            if not failure.stays_at_node:
                 yield from self._maybe_check_silent_node(progress)
         return True
 

@@ -11,7 +11,7 @@ from quorate._rules.effects import Open, Receive, Sleep, Steps, Stream
 from quorate._rules.failures import Failure
 from quorate._rules.keys import Keys
 from quorate._rules.pins import ClusterPin
-from quorate._rules.retries import BACKOFF_MAX, stays_at_node
+from quorate._rules.retries import BACKOFF_MAX
 from quorate._rules.sender import Lane
 from quorate.errors import Invalid
 from quorate.types import Cursor, Data, Delete, Event, Put, Reset, Resolved
@@ -159,7 +159,7 @@ class Watcher:
         if outcome.is_silence:
             self._sender.note(self._address, outcome, self._sender.environment.now())
         failure = failures.other_cluster_at(self._address) if outcome.actual_cluster else outcome
-        if failure.retry_after is not None and not stays_at_node(failure) and not self._is_closed:
+        if failure.retry_after is not None and not failure.stays_at_node and not self._is_closed:
             self._sender.routes.leave(self._address)
         # The stream has the token with which it began. Only the refusal of a new stream is final.
         if failure.reason == "UNAUTHENTICATED":

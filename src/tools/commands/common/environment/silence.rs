@@ -15,6 +15,7 @@ use quorate_api::wire::connector::NO_NODE;
 use quorate_api::wire::request::{
     AppendRequest, AppendResponse, Call, Channel, Response, Route, Service, SnapshotHeader,
 };
+use quorate_api::wire::retry_hint::CallFailure;
 use quorate_base::types::NodeId;
 use quorate_base::types::log::Vote;
 use quorate_base::types::node::{DiskSpace, Member};
@@ -35,9 +36,9 @@ impl Silence {
         Silence { began: OnceLock::new(), is_over: AtomicBool::new(false), tell: Box::new(tell) }
     }
 
-    fn observe<T>(&self, address: &str, answer: &Result<T>) {
+    fn observe(&self, address: &str, error: Option<&Error>) {
         let is_silent =
-            matches!(answer, Err(Error::Unavailable { reason, .. }) if reason.starts_with(NO_NODE));
+            matches!(error, Some(Error::Unavailable { reason, .. }) if reason.starts_with(NO_NODE));
         let is_long = self.began.get_or_init(Instant::now).elapsed() >= SILENCE_MAX;
         if !is_silent {
             self.is_over.store(true, Ordering::Relaxed);
@@ -93,10 +94,18 @@ struct AnnouncedService {
 
 impl Service for AnnouncedService {
     fn call(&self, call: Call) -> BoxFuture<'static, Result<Response>> {
+        self.call_with_hint(call).map(|answer| answer.map_err(|failure| failure.error)).boxed()
+    }
+
+    fn call_with_hint(&self, call: Call) -> BoxFuture<'static, Result<Response, CallFailure>> {
         let (silence, address) = (Arc::clone(&self.silence), self.address.clone());
         silence.began.get_or_init(Instant::now);
-        let answer = self.service.call(call);
-        answer.inspect(move |answer| silence.observe(&address, answer)).boxed()
+        let answer = self.service.call_with_hint(call);
+        answer
+            .inspect(move |answer| {
+                silence.observe(&address, answer.as_ref().err().map(|failure| &failure.error))
+            })
+            .boxed()
     }
 
     fn is_ready(&self, deadline: Duration) -> BoxFuture<'static, Result<bool>> {
@@ -131,12 +140,12 @@ mod tests {
         let told = Arc::new(Mutex::new(Vec::new()));
         let lines = Arc::clone(&told);
         let silence = Silence::new(move |line| lines.lock().unwrap().push(line.to_owned()));
-        let refused = Err::<(), _>(Error::unavailable("a:1", format!("{NO_NODE}: refused")));
-        silence.observe("a:1", &refused);
+        let refused = Error::unavailable("a:1", format!("{NO_NODE}: refused"));
+        silence.observe("a:1", Some(&refused));
         assert!(told.lock().unwrap().is_empty());
         tokio::time::advance(SILENCE_MAX).await;
-        silence.observe("a:1", &refused);
-        silence.observe("a:1", &refused);
+        silence.observe("a:1", Some(&refused));
+        silence.observe("a:1", Some(&refused));
         assert_eq!(*told.lock().unwrap(), ["no node answers at a:1; still trying"]);
     }
 }
