@@ -35,6 +35,8 @@ pub struct Failure {
     pub request: Option<RequestId>,
     /// Machine-readable reason, as in gRPC's `ErrorInfo`.
     pub kind: &'static str,
+    /// The field of the request that a node has refused as invalid.
+    pub field: Option<Box<str>>,
     /// Whether the command may have changed something; `None` if unknown.
     pub effect: Option<Effect>,
     /// When to retry; `None` if unknown.
@@ -57,6 +59,7 @@ impl Failure {
                 EXIT_PARTIAL => "PARTIAL",
                 _ => "FAILED",
             },
+            field: None,
             effect: None,
             retry: None,
             undo: None,
@@ -188,11 +191,16 @@ impl From<Error> for Failure {
             }
             _ => (None, error.to_string()),
         };
+        let field = match &error {
+            Error::Invalid { field, .. } => Some(field.as_str().into()),
+            _ => None,
+        };
         Failure {
             exit_code,
             message: Some(message),
             request,
             kind: status::reason(&error),
+            field,
             effect: Some(error.effect()),
             retry: Some(retry_after(&error)),
             undo: None,

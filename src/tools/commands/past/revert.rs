@@ -284,7 +284,8 @@ fn advise_narrowing(mut failure: Failure, args: &RevertArgs) -> Failure {
 
     if failure.kind == "PERMISSION_DENIED" && args.undo.is_some() {
         message.push_str("; run the command once for each prefix that you may read, with --prefix");
-    } else if message.contains("ahead of the clock of the leader") {
+    } else if matches!(failure.field.as_deref(), Some("at" | "at_least")) {
+        // The timestamp is ahead of the clock of a leader.
         message.push_str(
             "; run the command once for each shard, with --start and --end from `quorate shard list`",
         );

@@ -41,11 +41,11 @@ impl<'a> Reporter<'a> {
     /// Returns the time until the next attempt.
     pub(super) fn note_failure(&mut self, job: Job, failure: Failure) -> Duration {
         let name = job.name();
-        if lacks_user(&failure) && self.began.elapsed() < USER_WAIT_MAX {
+        if self.may_lack_user(&failure) && self.began.elapsed() < USER_WAIT_MAX {
             if self.waiting_for_user.insert(job) {
                 self.context
                     .environment
-                    .notify(format!("the {name} waits until this certificate has a user"));
+                    .notify(format!("the {name} waits until this certificate has a user: {failure}"));
             }
             return USER_PAUSE;
         }
@@ -59,9 +59,10 @@ impl<'a> Reporter<'a> {
         }
         RETRY_PAUSE
     }
-}
 
-fn lacks_user(failure: &Failure) -> bool {
-    failure.kind == "UNAUTHENTICATED"
-        && failure.message.as_ref().is_some_and(|text| text.contains("belongs to no user"))
+    /// Whether a node has refused a caller that has TLS and no token.
+    fn may_lack_user(&self, failure: &Failure) -> bool {
+        let global = &self.context.global;
+        failure.kind == "UNAUTHENTICATED" && global.tls_dir.is_some() && global.access_token_file.is_none()
+    }
 }
