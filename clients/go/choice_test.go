@@ -10,6 +10,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -84,7 +85,7 @@ func (s *choiceCase) call(ctx context.Context, address string, m *method, reques
 
 	switch {
 	case strings.Contains(endpoint, "down"):
-		return nil, notSent(address, "connection refused")
+		return nil, notSent(address, syscall.ECONNREFUSED)
 	case strings.Contains(endpoint, "silent"):
 		<-ctx.Done()
 		return nil, noAnswer(address, ctx.Err())

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -189,7 +190,7 @@ func (s *site) answer(ctx context.Context, address string, m *method, request []
 	leader := &answered{Shard: route.Shard.ID, Replica: 100 + route.Leader, Role: roleLeader}
 	switch {
 	case s.kinds[address] == nodeStopped:
-		return nil, notSent(address, "connection refused")
+		return nil, notSent(address, syscall.ECONNREFUSED)
 	case cluster != "" && cluster != string(s.status(address).ClusterID):
 		return nil, named("wrong_cluster").(*failure)
 	case m == methodStatus:

@@ -10,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"syscall"
 	"time"
 )
 
@@ -37,11 +38,12 @@ type failure struct {
 	actualCluster []byte // that of a node that has answered WRONG_CLUSTER
 
 	canRetry        bool
-	staysAtNode bool // the node says that no other one helps
+	staysAtNode     bool // the node says that no other one helps
 	retryAfter      time.Duration
 	mayBeApplied    bool
 	isFromNode      bool
 	isUnimplemented bool
+	isConnRefused   bool // nothing listens at the address
 	isConnLost      bool // a ping got no answer
 
 	isClusterReplaced bool // the request belongs to a cluster that the client has left
@@ -63,7 +65,10 @@ var failureNoPermit = &failure{
 // notSent is the failure of an attempt that no node can have received.
 func notSent(address string, cause any) *failure {
 	message := fmt.Sprintf("%s: %v", address, cause)
-	return &failure{reason: "UNAVAILABLE", message: message, canRetry: true, retryAfter: retrySoon}
+	f := &failure{reason: "UNAVAILABLE", message: message, canRetry: true, retryAfter: retrySoon}
+	err, _ := cause.(error)
+	f.isConnRefused = errors.Is(err, syscall.ECONNREFUSED)
+	return f
 }
 
 func noAnswer(address string, cause any) *failure {

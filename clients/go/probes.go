@@ -4,7 +4,6 @@ package quorate
 
 import (
 	"bytes"
-	"strings"
 	"time"
 )
 
@@ -87,7 +86,7 @@ func rankOf(result probeResult, cluster []byte) rank {
 
 // moreUsefulRefusal selects the failure of a probe to report. A stopped node says less than a failed handshake.
 func moreUsefulRefusal(earlier, later *failure) *failure {
-	if earlier != nil && strings.Contains(later.message, "refused") {
+	if earlier != nil && later.isConnRefused {
 		return earlier
 	}
 	return later

@@ -14,6 +14,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -115,7 +116,7 @@ func (n *network) call(ctx context.Context, address string, m *method, request [
 		<-ctx.Done()
 		return nil, noAnswer(address, "no answer in time")
 	case kind == nodeStopped:
-		return nil, notSent(address, "connection refused")
+		return nil, notSent(address, syscall.ECONNREFUSED)
 	case kind == nodeWithWrongCA:
 		return nil, notSent(address, "unknown authority")
 	case m == methodStatus:
