@@ -147,6 +147,10 @@ impl Place {
         self.ticket.is_some()
     }
 
+    pub fn round(&self) -> Round {
+        self.round
+    }
+
     /// Returns when the request may begin. Cancel-safe.
     pub async fn wait_for_turn(&mut self) {
         if let Some((_, turn)) = &mut self.ticket {

@@ -12,9 +12,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 use quorate_api::error::{Error, Result};
 use quorate_base::injected::is_injected;
 use quorate_base::types::RequestId;
-use quorate_base::types::request::{Answered, Write, WriteAnswer};
+use quorate_base::types::request::{Answered, QueueTime, Write, WriteAnswer};
 
-use crate::entrance::{Place, overloaded};
+use crate::entrance::{Place, Round, overloaded};
 
 /// A caller leaves the queue this long before its deadline, or after half of its time. It keeps half of that for the commit.
 const RESERVE_MAX: Duration = Duration::from_secs(2);
@@ -41,6 +41,8 @@ struct Progress {
     callers: usize,
     /// The deadline of the last caller.
     until: Instant,
+    /// The wait for the first turn. Later ones are caused by busy keys, so they say nothing about the load.
+    waited: Duration,
 }
 
 enum Stage {
@@ -53,7 +55,7 @@ enum Stage {
 
 impl PendingWrite {
     pub(crate) fn new(write: Write, until: Instant) -> PendingWrite {
-        let progress = Progress { stage: Stage::Preparing(None), callers: 0, until };
+        let progress = Progress { stage: Stage::Preparing(None), callers: 0, until, waited: Duration::ZERO };
         PendingWrite { write, progress: watch::Sender::new(progress) }
     }
 
@@ -77,6 +79,7 @@ impl PendingWrite {
     /// Waits for the turn of the write, as long as it has a caller.
     pub async fn wait_in_queue(&self, place: &mut Place) -> Result<()> {
         self.set_stage(Stage::Queued);
+        let began = Instant::now();
         let mut progress = self.progress.subscribe();
         tokio::select! {
             biased;
@@ -84,6 +87,9 @@ impl PendingWrite {
             () = place.wait_for_turn() => {}
         }
 
+        if place.round() == Round::First {
+            self.progress.send_modify(|progress| progress.waited += began.elapsed());
+        }
         self.set_obstacle(overloaded());
         Ok(())
     }
@@ -106,7 +112,10 @@ impl PendingWrite {
     }
 
     /// Gives the result to all callers, also to later ones.
-    pub fn answer(&self, result: WriteResult) {
+    pub fn answer(&self, mut result: WriteResult) {
+        if let Ok((WriteAnswer::Done { waited, .. }, _)) = &mut result {
+            *waited = QueueTime(self.progress.borrow().waited);
+        }
         self.set_stage(Stage::Answered(result));
     }
 

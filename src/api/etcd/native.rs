@@ -49,8 +49,8 @@ fn touches(kind: &WriteKind, keyspace: &Keyspace) -> bool {
 /// Adds the key at which a deletion continues to its outcome.
 pub fn continue_behind(outcome: WriteAnswer, behind: Option<Key>) -> WriteAnswer {
     match outcome {
-        WriteAnswer::Done { version, deleted, resume, numbers } => {
-            WriteAnswer::Done { version, deleted, resume: resume.or(behind), numbers }
+        WriteAnswer::Done { version, deleted, resume, numbers, waited } => {
+            WriteAnswer::Done { version, deleted, resume: resume.or(behind), numbers, waited }
         }
         other => other,
     }

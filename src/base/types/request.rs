@@ -567,6 +567,8 @@ pub enum WriteAnswer {
         resume: Option<Key>,
         /// The new numbers of [`Write::added_keys`]. Empty in the answer of a node to which the write was forwarded.
         numbers: Vec<i64>,
+        /// The wait for its first turn in the node that has coordinated it.
+        waited: QueueTime,
     },
     /// A condition did not hold. Nothing was changed, and later attempts with this id change nothing either.
     ConditionFailed {
@@ -580,7 +582,17 @@ pub enum WriteAnswer {
 impl WriteAnswer {
     /// The answer to a write that was applied and has not added to numbers.
     pub fn done(version: Timestamp, deleted: u32, resume: Option<Key>) -> WriteAnswer {
-        WriteAnswer::Done { version, deleted, resume, numbers: Vec::new() }
+        WriteAnswer::Done { version, deleted, resume, numbers: Vec::new(), waited: QueueTime::default() }
+    }
+}
+
+/// How long a write has waited under overload. It is no part of the result and differs between attempts, so all values are equal.
+#[derive(Debug, Clone, Copy, Default, Eq)]
+pub struct QueueTime(pub Duration);
+
+impl PartialEq for QueueTime {
+    fn eq(&self, _: &QueueTime) -> bool {
+        true
     }
 }
 

@@ -240,14 +240,14 @@ async fn with_numbers(
     }
 
     match written {
-        KeyResponse::Write(WriteAnswer::Done { version, deleted, resume, .. }, answered) => {
+        KeyResponse::Write(WriteAnswer::Done { version, deleted, resume, waited, .. }, answered) => {
             let numbers = try_join_all(keys.map(|key| number_at(host, key, version, context))).await;
             // The write has been applied, so the error must not say that it had no effect.
             let numbers = numbers.map_err(|error| Error::Unknown {
                 request: write.id,
                 reason: format!("the new number could not be read: {error}"),
             })?;
-            Ok(KeyResponse::Write(WriteAnswer::Done { version, deleted, resume, numbers }, answered))
+            Ok(KeyResponse::Write(WriteAnswer::Done { version, deleted, resume, numbers, waited }, answered))
         }
         other => Ok(other),
     }

@@ -228,8 +228,8 @@ fn remaining_range(range: KeyRange, resume: Option<Key>) -> Result<KeyRange> {
 
 fn with_resume(outcome: WriteAnswer, resume: impl FnOnce(Option<Key>) -> Option<Key>) -> WriteAnswer {
     match outcome {
-        WriteAnswer::Done { version, deleted, resume: left, numbers } => {
-            WriteAnswer::Done { version, deleted, resume: resume(left), numbers }
+        WriteAnswer::Done { version, deleted, resume: left, numbers, waited } => {
+            WriteAnswer::Done { version, deleted, resume: resume(left), numbers, waited }
         }
         other => other,
     }

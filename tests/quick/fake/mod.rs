@@ -699,7 +699,7 @@ impl State {
             }
         }
         let version = if changed { version } else { Timestamp::ZERO };
-        WriteAnswer::Done { version, deleted, resume: None, numbers }
+        WriteAnswer::Done { version, deleted, resume: None, numbers, waited: Default::default() }
     }
 
     fn delete_range(&mut self, range: &KeyRange, limit: u32) -> WriteAnswer {

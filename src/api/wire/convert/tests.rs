@@ -287,7 +287,8 @@ proptest! {
         prop_assert_eq!(range_done, Ok((done, answered)));
         let failed = WriteAnswer::ConditionFailed { condition: number, actual: version };
         let numbers = vec![i64::MIN, i64::from(number)];
-        for outcome in [WriteAnswer::Done { version, deleted: number, resume: None, numbers }, failed] {
+        let waited = Default::default();
+        for outcome in [WriteAnswer::Done { version, deleted: number, resume: None, numbers, waited }, failed] {
             let came = kv::decode_write_response(sent(&kv::encode_write_response(outcome.clone(), answered, id)));
             prop_assert_eq!(came, Ok((outcome, answered)));
         }

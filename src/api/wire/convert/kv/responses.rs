@@ -1,8 +1,10 @@
 //! Converts the responses of `kv.proto`. Pure.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
-use quorate_base::types::request::{Answered, KeyValue, StoredValue, Versioned, WriteAnswer};
+use quorate_base::types::request::{Answered, KeyValue, QueueTime, StoredValue, Versioned, WriteAnswer};
 use quorate_base::types::{ReplicaId, RequestId, ShardId, Timestamp, Ttl};
 
 use crate::error::{Error, Result};
@@ -113,8 +115,10 @@ pub fn encode_delete_range_response(
 
 pub fn encode_write_response(outcome: WriteAnswer, answered: Answered, id: RequestId) -> v1::WriteResponse {
     use v1::write_response::{ConditionFailed, Done, Outcome};
+    let mut waited_us = 0;
     let outcome = match outcome {
-        WriteAnswer::Done { version, deleted, numbers, .. } => {
+        WriteAnswer::Done { version, deleted, numbers, waited, .. } => {
+            waited_us = u64::try_from(waited.0.as_micros()).unwrap_or(u64::MAX);
             Outcome::Done(Done { version: version.0, deleted, numbers })
         }
         WriteAnswer::ConditionFailed { condition, actual } => {
@@ -122,7 +126,7 @@ pub fn encode_write_response(outcome: WriteAnswer, answered: Answered, id: Reque
         }
     };
     let answered = Some(encode_answered(answered, Some(id)));
-    v1::WriteResponse { outcome: Some(outcome), answered, waited_us: 0 }
+    v1::WriteResponse { outcome: Some(outcome), answered, waited_us }
 }
 
 fn unexpected_condition_failure() -> Error {
@@ -206,7 +210,8 @@ pub fn decode_write_response(response: v1::WriteResponse) -> Result<(WriteAnswer
     use v1::write_response::{Done, Outcome};
     let outcome = match required("outcome", response.outcome)? {
         Outcome::Done(Done { version, deleted, numbers }) => {
-            WriteAnswer::Done { version: Timestamp(version), deleted, resume: None, numbers }
+            let waited = QueueTime(Duration::from_micros(response.waited_us));
+            WriteAnswer::Done { version: Timestamp(version), deleted, resume: None, numbers, waited }
         }
         Outcome::ConditionFailed(failed) => {
             WriteAnswer::ConditionFailed { condition: failed.condition, actual: Timestamp(failed.actual) }
