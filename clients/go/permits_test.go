@@ -94,10 +94,10 @@ func TestRetryKeepsItsPlaceAmongThoseThatWait(t *testing.T) {
 	equal(t, []int{all.used, all.waiting.Len()}, []int{4, 0})
 }
 
-func TestLargeWriteIsNotRepeatedAtAnOverloadedNodeInItsLastSecond(t *testing.T) {
+func TestWriteIsNotRepeatedAtAnOverloadedNodeInItsLastTwoSeconds(t *testing.T) {
 	scripted(t, slices.Repeat([]any{named("overloaded")}, 9), func(t *testing.T, db *Client, s *script) {
-		slowDown(db, s, 1800*time.Millisecond)
-		equal(t, is(t, errorOf(db.Write(t.Context(), puts(1, 60_000))), ErrUnavailable).Reason, "OVERLOADED")
+		slowDown(db, s, 1700*time.Millisecond)
+		equal(t, is(t, errorOf(db.Write(t.Context(), puts(1, 2_000))), ErrUnavailable).Reason, "OVERLOADED")
 		equal(t, s.addresses, "aaaaa")
 	})
 }

@@ -18,8 +18,8 @@ const (
 	doublingsMax = 5
 	// With less time, a retry would probably only make the outcome of a write unknown.
 	attemptMin = 100 * time.Millisecond
-	// The same for a large write at an overloaded node, which may begin it late in the attempt.
-	attemptMinOverloaded = time.Second
+	// The same after a wait in the client, and for a write at an overloaded node, which may begin it late.
+	reserveMax = 2 * time.Second
 
 	// A longer message never shares a stream or a connection with small requests.
 	smallBytesMax = 64 << 10
@@ -260,8 +260,8 @@ func (s *sender) repeat(
 	var reported *failure
 	r := retries{limit: limit}
 	total := timeLeft(ctx)
-	if s.isLarge(permit) {
-		r.overloadedMin = min(attemptMinOverloaded, total/2)
+	if permit != nil && permit.isWrite {
+		r.overloadedMin = reserveOf(total)
 	}
 	for attempts := 1; ctx.Err() == nil && s.life.Err() == nil; attempts++ {
 		if f := s.chooser.maybeChoose(ctx, needsSource, total/2); f != nil {
@@ -434,12 +434,17 @@ func (s *sender) acquire(ctx context.Context, permit *permit) bool {
 	select {
 	case <-granted:
 		return true
-	case <-time.After(left - min(attemptFirst, left/2)):
+	case <-time.After(left - reserveOf(left)):
 	case <-ctx.Done():
 	case <-s.life.Done():
 	}
 	permit.release()
 	return false
+}
+
+// reserveOf returns the last part of a time, in which a request no longer waits in a queue.
+func reserveOf(total time.Duration) time.Duration {
+	return min(reserveMax, total/2)
 }
 
 // pause waits before a retry. Without time for one it waits for the deadline, or a program that floods a node

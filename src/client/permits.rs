@@ -25,7 +25,7 @@ const SMALL_ATTEMPTS_MAX: usize = 1_024;
 const LARGE_COST_MAX: usize = 4 * 1024 * 1024;
 /// The time that a request keeps for its attempt, or half of its time if that is less. A later attempt would probably end with
 /// an unknown outcome.
-const RESERVE: Duration = Duration::from_secs(2);
+const RESERVE_MAX: Duration = Duration::from_secs(2);
 /// A write may take this many times as long as the last one of its lane. A node lets it wait for at least half of that.
 const PATIENCE_FACTOR: u32 = 3;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -72,6 +72,16 @@ struct Waiter {
     grant: oneshot::Sender<()>,
 }
 
+/// The last part of `time`, in which a request no longer waits in a queue.
+pub(super) fn reserve_of(time: Duration) -> Duration {
+    RESERVE_MAX.min(time / 2)
+}
+
+/// The error after too long a wait in the client.
+pub(super) fn overloaded() -> Error {
+    Error::Overloaded { queue: "this client's queue of requests".to_owned(), retry_after: RETRY_AFTER }
+}
+
 impl Default for Permits {
     fn default() -> Permits {
         let lane = |capacity| Lane { capacity, state: Mutex::default() };
@@ -103,10 +113,9 @@ impl Permits {
         let place = lane.join(began, Waiter { weight, grant });
         let permit = Permit { lane, weight, is_write: write_of(request).is_some(), place: Some(place) };
 
-        let reserve = RESERVE.min(end.saturating_duration_since(Instant::now()) / 2);
+        let reserve = reserve_of(end.saturating_duration_since(Instant::now()));
         if timeout_at(end - reserve, granted).await.is_err() {
-            let queue = "this client's queue of requests".to_owned();
-            return Err(Error::Overloaded { queue, retry_after: RETRY_AFTER });
+            return Err(overloaded());
         }
         Ok(permit)
     }

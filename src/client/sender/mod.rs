@@ -359,7 +359,7 @@ impl Sender {
         }
 
         let next = retry::next(error, *hint, state);
-        let wait = retry::wait_before_error(error, state.left);
+        let wait = retry::wait_before_error(error, end.saturating_duration_since(Instant::now()));
         if next == Next::GiveUp && !wait.is_zero() {
             sleep(wait).await;
         }

@@ -9,14 +9,12 @@ use quorate_base::types::{ClusterId, RequestId};
 
 use crate::attempts::Attempts;
 use crate::patience::{Patience, write_of};
+use crate::permits::reserve_of;
 use crate::retry::{self, AttemptState};
 
 /// How often a rejected request id is replaced. A rejection contains the cluster's time, so the next
 /// id is usually right. But leaders whose clocks differ by hours could reject the ids alternately.
 const REPLACEMENTS_MAX: u32 = 7;
-/// The least time for another attempt of a large write at an overloaded node, or half of the deadline if that is less. The node
-/// may begin the write late in the attempt, and with less time its outcome would be unknown.
-const OVERLOADED_ATTEMPT_MIN: Duration = Duration::from_secs(1);
 
 /// The failed attempts of one request.
 pub(super) struct Retries {
@@ -26,7 +24,7 @@ pub(super) struct Retries {
     /// For a watch: how long it is repeated after its first failure. It must learn of an outage, and then repeats the
     /// request itself.
     outage_max: Option<Duration>,
-    is_large_write: bool,
+    is_write: bool,
     /// The age at the first failure.
     first_failure: Option<Duration>,
     attempts: u32,
@@ -67,7 +65,7 @@ impl Retries {
             deadline,
             end: deadline,
             outage_max: if is_watch { Some(attempt) } else { None },
-            is_large_write: write_of(request).is_some_and(|write| write.is_large()),
+            is_write: write_of(request).is_some(),
             first_failure: None,
             attempts: 0,
             queued: Duration::ZERO,
@@ -139,8 +137,9 @@ impl Retries {
         self.patience.note(&failed.address, &failed.error, failed.took, address_count);
 
         let mut left = self.retries_end().saturating_sub(age);
-        if self.is_large_write && matches!(failed.error, Error::Overloaded { .. }) {
-            left = left.saturating_sub(OVERLOADED_ATTEMPT_MIN.min(self.deadline / 2));
+        if self.is_write && matches!(failed.error, Error::Overloaded { .. }) {
+            // The node may begin the write late in the attempt, and with less time its outcome would be unknown.
+            left = left.saturating_sub(reserve_of(self.deadline));
         }
 
         AttemptState { attempts: self.attempts, untried: self.tried_since_wait < address_count, left, jitter }
@@ -185,7 +184,7 @@ mod tests {
     use quorate_base::types::request::{Mutation, Write, WriteKind};
 
     #[test]
-    fn a_large_write_is_not_repeated_at_an_overloaded_node_in_its_last_second() {
+    fn a_write_is_not_repeated_at_an_overloaded_node_in_its_last_two_seconds() {
         let is_repeated = |value_bytes: usize, age_ms| {
             let operations = vec![Mutation::Put { key: "k".into(), value: vec![0_u8; value_bytes].into() }];
             let kind = WriteKind::Keys { conditions: Vec::new(), operations };
@@ -197,8 +196,8 @@ mod tests {
             let state = retries.prepare_next(&failed, Duration::from_millis(age_ms), 1, 0.0);
             retry::next(&failed.error, failed.hint, state) != retry::Next::GiveUp
         };
-        assert!(is_repeated(60_000, 8_900) && is_repeated(100, 9_100));
-        assert!(!is_repeated(60_000, 9_100));
+        assert!(is_repeated(60_000, 7_900) && is_repeated(100, 7_900));
+        assert!(!is_repeated(60_000, 8_100) && !is_repeated(100, 8_100));
     }
 
     /// A new cluster refuses ids from before its start.

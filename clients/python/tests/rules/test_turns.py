@@ -108,12 +108,12 @@ def test_retry_of_a_large_write_without_a_deadline_keeps_its_place():
     assert (first_wait.turn.is_granted, third_wait.turn.is_granted) == (True, False)
 
 
-@pytest.mark.parametrize(("value_bytes", "attempts"), [(60_000, 5), (100, 6)])
-def test_large_write_is_not_repeated_at_an_overloaded_node_in_its_last_second(value_bytes, attempts):
-    script = Script(otherwise=After(1.8, refusal("overloaded", 0)))
+@pytest.mark.parametrize("value_bytes", [100, 60_000])
+def test_write_is_not_repeated_at_an_overloaded_node_in_its_last_two_seconds(value_bytes):
+    script = Script(otherwise=After(1.7, refusal("overloaded", 0)))
     with pytest.raises(quorate.Unavailable):
         script.run(script.keys.put(ops.put("k", bytes(value_bytes)), [], None))
-    assert script.addresses == "a" * attempts
+    assert script.addresses == "aaaaa"
 
 
 def test_locks_do_not_wait_for_other_requests():

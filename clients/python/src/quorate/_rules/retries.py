@@ -17,8 +17,8 @@ BACKOFF_FIRST = 0.01
 BACKOFF_MAX = 0.25
 # With less time, a retry would probably only make the outcome of a write unknown.
 ATTEMPT_MIN = 0.1
-# The same for a large write at an overloaded node, which may begin it late in the attempt.
-ATTEMPT_MIN_OVERLOADED = 1.0
+# The same after a wait in the client, and for a write at an overloaded node, which may begin it late.
+RESERVE_MAX = 2.0
 # A node that asks for such a wait cannot serve the request for some time. Elections take less.
 WAIT_LONG = 1.0
 # With a shorter wait, an overloaded node has a turn for the request. With this one, it has none left.
@@ -29,6 +29,11 @@ def attempt_time(size: int, timeouts: int) -> float:
     """The time limit of an attempt with `size` bytes. A timeout may have been caused by a slow link."""
     transfer = size / BYTES_PER_SECOND if size > SMALL_BYTES_MAX else 0
     return (ATTEMPT_FIRST + transfer) * 2.0 ** min(timeouts, DOUBLINGS_MAX)
+
+
+def reserve_of(time: float) -> float:
+    """The last part of a time, in which a request no longer waits in a queue."""
+    return min(RESERVE_MAX, time / 2)
 
 
 def has_timed_out(elapsed: float, limit: float) -> bool:

@@ -109,9 +109,9 @@ class _Progress:
 
     def attempt_min(self, failure: Failure) -> float:
         """The least time for another attempt."""
-        if self.lane is not Lane.LARGE or failure.reason != "OVERLOADED":
+        if not self.is_patient or failure.reason != "OVERLOADED":
             return retries.ATTEMPT_MIN
-        return max(retries.ATTEMPT_MIN, min(retries.ATTEMPT_MIN_OVERLOADED, (self.deadline - self.began) / 2))
+        return max(retries.ATTEMPT_MIN, retries.reserve_of(self.deadline - self.began))
 
 
 class Sender:
@@ -445,7 +445,7 @@ class Sender:
     def _wait_for_turn(self, turn: Turn, progress: _Progress) -> Steps[bool]:
         """Gives up before the deadline: a write that is sent just before it has an unknown outcome."""
         left = self.time_left(progress.deadline)
-        reserve = min(ATTEMPT_FIRST, left / 2)
+        reserve = retries.reserve_of(left)
         yield Wait(turn, left - reserve)
         # The requests before this one may have left a node that has failed.
         if self.routes.current not in progress.tried_since_wait:
