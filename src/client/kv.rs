@@ -26,6 +26,7 @@ use quorate_base::types::{ClusterId, Key, KeyRange, Timestamp};
 
 use crate::ids::JobIds;
 use crate::lines::Lines;
+use crate::places::Places;
 use crate::sender::Sender;
 use crate::watch;
 use crate::watch::{WatchBatch, WatchOptions};
@@ -38,6 +39,7 @@ pub struct Kv {
     /// The highest timestamp that the session has seen.
     session: Option<Arc<AtomicU64>>,
     lines: Arc<Lines>,
+    places: Arc<Places>,
     scans_per_shard: bool,
     scans_skip_etcd: bool,
     job: Option<Arc<JobIds>>,
@@ -51,6 +53,7 @@ impl Kv {
             keyspace: None,
             session: None,
             lines: Arc::default(),
+            places: Arc::default(),
             scans_per_shard: false,
             scans_skip_etcd: false,
             job: None,
@@ -119,6 +122,10 @@ impl Kv {
 
     pub(super) fn keyspace(&self) -> Option<&KeyspaceName> {
         self.keyspace.as_ref()
+    }
+
+    pub(super) fn places(&self) -> &Places {
+        &self.places
     }
 
     pub(super) fn lines(&self) -> &Arc<Lines> {

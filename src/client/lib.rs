@@ -45,6 +45,7 @@ pub mod retry;
 pub mod attempts;
 mod patience;
 mod permits;
+mod places;
 mod probes;
 mod search;
 mod succession;

@@ -2,7 +2,8 @@
 //!
 //! A transaction takes no locks, so a client that disappears blocks no key. [`Kv::transact`] takes these steps:
 //!
-//! 1. It runs the function. Changes stay in the client, and `read_set.rs` records the versions and ranges that were read.
+//! 1. It runs the function in one of the `places.rs`.
+//!    Changes stay in the client, and `read_set.rs` records the versions and ranges that were read.
 //! 2. It sends all changes as one write through `kv/write.rs`, with those versions and ranges as its conditions. Without
 //!    changes, `checks.rs` asks whether they are unchanged, unless they all came from one consistent snapshot.
 //! 3. If another write has changed one of them, `runs.rs` begins again, after a pause or a wait in one of the `lines.rs`.
@@ -32,6 +33,7 @@ use quorate_base::types::{Key, KeyRange, Timestamp, Ttl, Value, number};
 use crate::kv::Kv;
 use crate::kv::{Outcome, ReadOptions, ScanOptions, WriteOptions};
 use crate::lines::Subject;
+use crate::places::Place;
 use crate::read_set::{Conflict, ReadSet};
 
 /// A write that begins just before the deadline still gets this time, or its outcome would often be unknown.
@@ -385,11 +387,12 @@ impl Run {
     async fn end<T>(
         &self,
         returned: Result<T, FunctionError>,
+        place: &mut Place<'_>,
         kv: &Kv,
         until: Instant,
     ) -> Result<RunOutcome<T>, TransactionError> {
         let error = match returned {
-            Ok(returned) => return self.commit(returned, kv, until).await,
+            Ok(returned) => return self.commit(returned, place, kv, until).await,
             Err(error) => error,
         };
         if self.has_failed_read {
@@ -407,6 +410,7 @@ impl Run {
     async fn commit<T>(
         &self,
         returned: T,
+        place: &mut Place<'_>,
         kv: &Kv,
         until: Instant,
     ) -> Result<RunOutcome<T>, TransactionError> {
@@ -428,7 +432,7 @@ impl Run {
         requirements.extend(self.bound_conditions().map(Requirement::Key));
 
         let options = WriteOptions { id: None, deadline: Some(time_for_write(until)) };
-        let (written, numbers) = kv.mutate(requirements, operations, options).await?;
+        let (written, numbers) = kv.mutate_in(Some(place), requirements, operations, options).await?;
         let failed = match written.outcome {
             Outcome::Done { version, .. } => {
                 let numbers = number_keys.into_iter().zip(numbers).collect();

@@ -14,6 +14,7 @@ use quorate_base::types::request::{
 use quorate_base::types::{Key, KeyRange, RequestId, Timestamp, Ttl, Value};
 
 use super::Kv;
+use crate::places::Place;
 use crate::retry;
 
 /// The keys in one write of a range deletion without a limit.
@@ -211,12 +212,30 @@ impl Kv {
         operations: Vec<Mutation>,
         options: WriteOptions,
     ) -> Result<(Written, Vec<i64>)> {
+        self.mutate_in(None, requirements, operations, options).await
+    }
+
+    /// With a place, the write is the commit of a transaction.
+    pub(crate) async fn mutate_in(
+        &self,
+        place: Option<&mut Place<'_>>,
+        requirements: Vec<Requirement>,
+        operations: Vec<Mutation>,
+        options: WriteOptions,
+    ) -> Result<(Written, Vec<i64>)> {
         if operations.is_empty() {
             return Err(Error::invalid("operations", "a write needs at least one"));
         }
 
         let kind = WriteKind::of(requirements, operations);
-        let (id, outcome, answered) = self.send_write(kind, None, options).await?;
+        let id_age = place.as_deref().map_or(Duration::ZERO, Place::begin_commit);
+        let sent = self.send_write(kind, None, options, id_age).await;
+        match (place, &sent) {
+            (Some(place), Ok((_, WriteAnswer::Done { waited, .. }, _))) => place.record_commit(waited.0),
+            (Some(place), Err(Error::Overloaded { .. })) => place.record_commit(Duration::MAX),
+            _ => {}
+        }
+        let (id, outcome, answered) = sent?;
 
         let (outcome, numbers) = match outcome {
             WriteAnswer::Done { version, deleted, numbers, .. } => {
@@ -269,7 +288,7 @@ impl Kv {
 
         let limit = if limit == 0 { DELETE_RANGE_KEYS_DEFAULT } else { limit };
         let kind = WriteKind::Range { range, limit };
-        let (id, outcome, _) = self.send_write(kind, resume, options).await?;
+        let (id, outcome, _) = self.send_write(kind, resume, options, Duration::ZERO).await?;
         match outcome {
             WriteAnswer::Done { version, deleted, resume, .. } => {
                 Ok((DeletedRange { id, deleted, resume }, version))
@@ -285,8 +304,9 @@ impl Kv {
         kind: WriteKind,
         resume: Option<Key>,
         options: WriteOptions,
+        id_age: Duration,
     ) -> Result<(RequestId, WriteAnswer, Answered)> {
-        let mut id = options.id.unwrap_or_else(|| self.new_id());
+        let mut id = options.id.unwrap_or_else(|| self.new_id(id_age));
         let request = KeyRequest::write(Write { id, kind }).within(self.keyspace_position(resume));
 
         let (outcome, answered) = match options.id {
@@ -302,8 +322,9 @@ impl Kv {
         Ok((id, outcome, answered))
     }
 
-    fn new_id(&self) -> RequestId {
+    fn new_id(&self, age: Duration) -> RequestId {
         let id = self.sender.ids().next();
+        let id = id.at(id.wall_ms().saturating_sub(age.as_millis() as u64));
         self.job.as_ref().map_or(id, |job| job.tagged(id))
     }
 }

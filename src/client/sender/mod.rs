@@ -18,9 +18,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use quorate_api::error::{Error, Result};
-use quorate_api::wire::request::{Audience, Channel, Request, Response, TypedRequest};
+use quorate_api::wire::request::{Audience, Channel, KeyResponse, Request, Response, TypedRequest};
 use quorate_api::wire::retry_hint::RetryHint;
 use quorate_base::env::sync::Locked;
+use quorate_base::types::request::WriteAnswer;
 use quorate_base::types::{ClusterId, KeyRange, RequestId};
 
 use crate::ids::RequestIds;
@@ -214,7 +215,13 @@ impl Sender {
         retries.bound_cluster = bound_cluster;
         loop {
             let failed = match self.attempt_next(address, &request, &mut retries, began).await? {
-                Ok(response) => {
+                Ok(mut response) => {
+                    // A node serves a refused write before newer ones, so its last attempt alone would hide the queue.
+                    if let Response::Keys(KeyResponse::Write(WriteAnswer::Done { waited, .. }, _)) =
+                        &mut response
+                    {
+                        waited.0 += retries.queued();
+                    }
                     if let Some(probe) = probe {
                         probe.succeed();
                     }

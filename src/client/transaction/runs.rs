@@ -40,6 +40,7 @@ impl Kv {
     /// client.
     ///
     /// After a conflict, the transactions of this client and its clones that lost on the same key run one at a time.
+    /// While nodes are overloaded, runs wait in the client, and fail with [`Error::Overloaded`] shortly before the deadline.
     ///
     /// The function can run several times, so it must have no other effects. While it runs, it can see values of
     /// different moments, and must not panic because of them. It borrows what it needs, so it is not `async move`.
@@ -65,6 +66,8 @@ impl Kv {
     {
         let mut runs = Runs::new(self);
         loop {
+            // First the place, or other writes would be delayed during the wait for it.
+            let mut place = self.places().take(runs.began, runs.until).await?;
             let mut delay = runs.prepare_run().await;
             let began = Instant::now();
             let run = Arc::<Mutex<Run>>::default();
@@ -81,14 +84,16 @@ impl Kv {
             let commit = match runs.ticket.begin_commit(contested.clone()) {
                 Ok(commit) => commit,
                 Err(subject) => {
+                    drop(place);
                     delay.end().await;
                     runs.wait_for_turn(subject).await?;
                     continue;
                 }
             };
 
-            let outcome = run.end(returned, &delay.kv, runs.until).await;
+            let outcome = run.end(returned, &mut place, &delay.kv, runs.until).await;
             drop(commit);
+            drop(place);
             let took = began.elapsed();
             delay.end().await;
             match outcome {
@@ -142,6 +147,7 @@ impl Kv {
 /// What a transaction knows between its runs.
 struct Runs<'a> {
     kv: &'a Kv,
+    began: Instant,
     until: Instant,
     ticket: Ticket,
     conflicts: u32,
@@ -154,9 +160,10 @@ struct Runs<'a> {
 
 impl Runs<'_> {
     fn new(kv: &Kv) -> Runs<'_> {
-        let until = Instant::now() + kv.sender().deadline();
+        let began = Instant::now();
+        let until = began + kv.sender().deadline();
         let ticket = Ticket::new(Arc::clone(kv.lines()), kv.keyspace().cloned());
-        Runs { kv, until, ticket, conflicts: 0, unprotected: 0, last_lost: None, obstacle: None }
+        Runs { kv, began, until, ticket, conflicts: 0, unprotected: 0, last_lost: None, obstacle: None }
     }
 
     fn time_left(&self) -> Duration {

@@ -36,5 +36,6 @@ mod steps;
 mod switch;
 mod time_limits;
 mod timelines;
+mod transfers;
 mod unfit_leaders;
 mod wide;

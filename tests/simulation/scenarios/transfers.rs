@@ -1,0 +1,76 @@
+//! Several clients with far more transactions than the nodes can serve, in simulated time.
+
+use std::time::Duration;
+
+use quorate::client::Kv;
+use quorate::client::kv::ReadOptions;
+use quorate::types::{Key, NodeId, Value};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::contention::three_shards;
+use crate::levels::simulated;
+use crate::time_limits::{clients, let_lead};
+
+const CLIENT_COUNT: usize = 5;
+const WORKERS: usize = 200;
+const ROUNDS: usize = 5;
+/// Simulated work takes no time, so a narrow link stands for a busy processor.
+const BYTES_PER_SECOND: u64 = 10_000;
+
+fn account(prefix: &str, number: usize) -> Key {
+    format!("{prefix}/{number}").into()
+}
+
+fn balance(value: Option<&Value>) -> i64 {
+    value.map_or(0, |value| str::from_utf8(value).unwrap().parse().unwrap())
+}
+
+/// Every twentieth worker pays into one of two hot accounts, and as many begin a transaction inside their function.
+async fn transfer(kv: &Kv, worker: usize) {
+    let payee = if worker.is_multiple_of(20) { worker % 40 } else { worker };
+    let keys = [account("a", worker), account("z", payee)];
+    let transferred = kv.transact(async |txn| {
+        let values = txn.get_many(keys.clone()).await?;
+        if worker % 20 == 1 {
+            kv.renew(account("m", worker), None).await?;
+        }
+        txn.put(&keys[0], (balance(values[0].as_ref()) - 1).to_string());
+        txn.put(&keys[1], (balance(values[1].as_ref()) + 1).to_string());
+        Ok(())
+    });
+    transferred.await.unwrap();
+}
+
+#[test]
+fn transfers_of_several_clients_wait_under_overload_and_none_fails() {
+    simulated(async |cluster| {
+        let clock = three_shards(cluster).await;
+        let (kv, admin) = clients(cluster, &clock);
+        let_lead(cluster, &admin, "a", NodeId(1)).await;
+        let_lead(cluster, &admin, "z", NodeId(2)).await;
+        let narrow = cluster.ids().into_iter().map(|node| (node, BYTES_PER_SECOND)).collect();
+        cluster.net.change(|links| links.narrow = narrow);
+
+        let programs: Vec<Kv> = (0..CLIENT_COUNT).map(|_| clients(cluster, &clock).0).collect();
+        let mut workers = JoinSet::new();
+        for worker in 0..WORKERS {
+            let kv = programs[worker / (WORKERS / CLIENT_COUNT)].clone();
+            workers.spawn(async move {
+                for _ in 0..ROUNDS {
+                    transfer(&kv, worker).await;
+                }
+            });
+            sleep(Duration::from_millis(5)).await;
+        }
+        workers.join_all().await;
+
+        let total = (WORKERS * ROUNDS) as i64;
+        for (prefix, expected) in [("a", -total), ("z", total)] {
+            let keys: Vec<Key> = (0..WORKERS).map(|number| account(prefix, number)).collect();
+            let batch = kv.batch_get(keys, ReadOptions::default()).await.unwrap();
+            let sum: i64 = batch.found.iter().flatten().map(|found| balance(Some(&found.value))).sum();
+            assert_eq!(sum, expected);
+        }
+    });
+}
