@@ -25,7 +25,8 @@ func (tx *Tx) commit(lock *Lock) error {
 		return err
 	}
 	w.readChecks = len(w.conditions) - len(limits)
-	_, err = tx.settle(ctx, func(ctx context.Context) (Written, error) { return w.send(ctx, w.sender.clock.newWrite()) })
+	pending := pendingWrite{id: w.sender.clock.newID(w.sender.places.beginCommit(tx.place)), load: &tx.place.load}
+	_, err = tx.settle(ctx, func(ctx context.Context) (Written, error) { return w.send(ctx, pending) })
 	return err
 }
 

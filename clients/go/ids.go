@@ -26,9 +26,9 @@ type clusterClock struct {
 	offsetMs atomic.Int64
 }
 
-func (c *clusterClock) newID() requestID {
+func (c *clusterClock) newID(age time.Duration) requestID {
 	var id requestID
-	binary.BigEndian.PutUint64(id[:], uint64(time.Now().UnixMilli()+c.offsetMs.Load())<<16)
+	binary.BigEndian.PutUint64(id[:], uint64(time.Now().Add(-age).UnixMilli()+c.offsetMs.Load())<<16)
 	rand.Read(id[6:])
 	id[6] = id[6]&0x0f | 0x70
 	id[8] = id[8]&0x3f | 0x80
@@ -52,14 +52,18 @@ type pendingWrite struct {
 	isUncertain  bool
 	cluster      []byte // that may have applied it; no other one would recognize the id
 	refusedTimes int
+	load         *nodeLoad // gets what the attempts show; nil except for the first call that sends a commit
 }
 
 func (c *clusterClock) newWrite() pendingWrite {
-	return pendingWrite{id: c.newID()}
+	return pendingWrite{id: c.newID(0)}
 }
 
 // record notes a failed attempt, and reports whether the write has a new id with a better time.
 func (w *pendingWrite) record(f *failure, clock *clusterClock) bool {
+	if f.reason == "OVERLOADED" {
+		w.noteLoad(true)
+	}
 	w.isUncertain = w.isUncertain || f.mayBeApplied
 	if f.clockErrorMs == nil || w.isUncertain {
 		return false
@@ -70,8 +74,18 @@ func (w *pendingWrite) record(f *failure, clock *clusterClock) bool {
 		return false
 	}
 	clock.set(w.id.wallMs() + *f.clockErrorMs)
-	w.id = clock.newID()
+	w.id = clock.newID(0)
 	return true
+}
+
+func (w *pendingWrite) noteLoad(isHigh bool) {
+	switch {
+	case w.load == nil:
+	case isHigh:
+		*w.load = loadHigh
+	case *w.load == loadUnknown:
+		*w.load = loadLow
+	}
 }
 
 // toError returns the error for the caller. Most refusals say nothing about earlier attempts.

@@ -201,6 +201,7 @@ type writeResponse struct {
 	Done            *writeResponseDone            `pb:"1"`
 	ConditionFailed *writeResponseConditionFailed `pb:"2"`
 	Answered        answered                      `pb:"3"`
+	WaitedUs        uint64                        `pb:"4"`
 }
 
 type writeResponseDone struct {

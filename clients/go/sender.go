@@ -61,6 +61,7 @@ type sender struct {
 	searcher  *searcher
 	outageLog outageLog
 	lines     *lines
+	places    *runPlaces
 	direct    *director
 
 	small, large, watches permits
@@ -71,7 +72,7 @@ type sender struct {
 }
 
 func newSender(t transport, r *routes, timeout time.Duration, log *slog.Logger) *sender {
-	s := &sender{transport: t, routes: r, timeout: timeout, log: log, lines: newLines()}
+	s := &sender{transport: t, routes: r, timeout: timeout, log: log, lines: newLines(), places: newRunPlaces()}
 	s.small.capacity = smallAttemptsMax
 	s.large.capacity = largeCostMax
 	s.watches.capacity = watchOpeningsMax

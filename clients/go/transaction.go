@@ -10,6 +10,7 @@ import (
 	"math"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"time"
 )
 
@@ -52,6 +53,7 @@ func (c *Client) Transact(ctx context.Context, function func(tx *Tx) error, opts
 	}
 
 	t := &transaction{ctx: ctx, deadline: deadline, client: c, lock: o.lock, place: c.sender.lines.newPlace()}
+	t.began = time.Now()
 	defer c.sender.lines.leave(t.place)
 	for ctx.Err() == nil {
 		if runsAgain, err := t.run(function); !runsAgain {
@@ -64,6 +66,7 @@ func (c *Client) Transact(ctx context.Context, function func(tx *Tx) error, opts
 // transaction is one call of Transact, with all its runs.
 type transaction struct {
 	ctx      context.Context
+	began    time.Time
 	deadline time.Time
 	client   *Client
 	lock     *Lock
@@ -82,8 +85,19 @@ func (t *transaction) run(function func(*Tx) error) (runsAgain bool, err error) 
 			return false, err
 		}
 	}
+
+	// First the place, or other writes would be delayed during the wait for it.
+	s := t.client.sender
+	place := s.places.join(t.began)
+	leave := sync.OnceFunc(func() { s.places.leave(place) })
+	defer leave()
+	if f := s.places.wait(t.ctx, s.life, place, t.deadline); f != nil {
+		return false, f.toError()
+	}
+
 	began := time.Now()
 	tx := t.begin()
+	tx.place = place
 	// Also after a failed read or a panic.
 	defer tx.endDelay()
 	returned := tx.call(function)
@@ -101,6 +115,7 @@ func (t *transaction) run(function func(*Tx) error) (runsAgain bool, err error) 
 		ahead, err = t.maybeCommit(tx, time.Since(began))
 	}
 	took := time.Since(began)
+	leave()
 	tx.endDelay()
 
 	if ahead != nil {

@@ -29,6 +29,7 @@ type Tx struct {
 	added    []string          // the keys whose first change was an addition, in that order
 	bounds   map[string]bounds // of the stored numbers; they stay after a put or a delete
 	delay    delay
+	place    *runPlace
 
 	isRunning     bool
 	err           error // the first one

@@ -171,6 +171,7 @@ func (w *preparedWrite) send(ctx context.Context, pending pendingWrite) (Written
 	}
 	responses, f := send(ctx, w.sender, write, w.isAnswer)
 	if f != nil {
+		pending.load = nil
 		resolve := func(ctx context.Context) (Written, error) { return w.send(ctx, pending) }
 		return Written{}, pending.toError(f, resolve)
 	}
@@ -181,6 +182,7 @@ func (w *preparedWrite) send(ctx context.Context, pending pendingWrite) (Written
 	if response.Done == nil {
 		return Written{}, w.refusal(response.ConditionFailed)
 	}
+	pending.noteLoad(response.WaitedUs > uint64(commitWaitGoal.Microseconds()))
 	return Written{response.Done.Version, int(response.Done.Deleted), response.Done.Numbers}, nil
 }
 
