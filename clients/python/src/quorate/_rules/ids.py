@@ -3,6 +3,7 @@
 A shard recognizes late repetitions by the time in the id. So ids have the time of the cluster's clock.
 """
 
+import math
 from uuid import UUID
 from weakref import WeakKeyDictionary
 
@@ -37,9 +38,9 @@ class RequestIds:
         self.clusters: WeakKeyDictionary[UUID, bytes] = WeakKeyDictionary()
         """Those that may have applied a write. No other one would recognize its id."""
 
-    def new(self) -> UUID:
+    def new(self, age: float = 0) -> UUID:
         wall_ms = self._environment.wall_ms()
-        return uuid7(wall_ms + self._offset_ms, self._take_random(wall_ms))
+        return uuid7(wall_ms + self._offset_ms - int(age * 1000), self._take_random(wall_ms))
 
     def observe(self, answered: Answered) -> None:
         # Leaders assign timestamps. The clock of a follower may be far behind.
@@ -67,8 +68,10 @@ class RequestIds:
 class PendingWrite:
     """The id of one write, and whether an attempt may have been applied. Then the id never changes."""
 
-    def __init__(self, ids: RequestIds, given: UUID | None) -> None:
-        self.id = given or ids.new()
+    def __init__(self, ids: RequestIds, given: UUID | None, age: float = 0) -> None:
+        self.id = given or ids.new(age)
+        self.waited: float | None = None
+        """Its wait in a node, if that is known. Infinite after a refusal for overload."""
         self._ids = ids
         # The caller may have sent its id before.
         self._is_uncertain = given is not None
@@ -82,6 +85,8 @@ class PendingWrite:
     def maybe_replace_id(self, failure: Failure) -> bool:
         """Records an attempt that was sent. Returns whether the write has a new id with a better time."""
         self._is_uncertain |= failure.may_be_applied
+        if failure.reason == "OVERLOADED":
+            self.waited = math.inf
         if failure.clock_error_ms is None:
             return False
         self._refused_times += 1

@@ -237,6 +237,7 @@ class Keys:
             shortcut.observe(response.answered)
         self.observe(response.answered, response.answered.as_of)
         if not response.HasField("condition_failed"):
+            write.waited = write.waited or response.waited_us / 1e6
             return Written(response.done.version, response.done.deleted, tuple(response.done.numbers))
         index = response.condition_failed.condition - len(held)
         if holding is not None and index < 0:

@@ -31,6 +31,7 @@ from quorate._rules.following import Follower
 from quorate._rules.ids import PendingWrite, RequestIds
 from quorate._rules.leaders import Leaders, Shortcut
 from quorate._rules.pins import ClusterPin
+from quorate._rules.places import Places
 from quorate._rules.retries import ATTEMPT_FIRST, SMALL_BYTES_MAX
 from quorate._rules.routes import Certainty, Routes
 from quorate._rules.search import Searcher
@@ -125,6 +126,7 @@ class Sender:
         self.ids = RequestIds(environment)
         self.turns = {lane: Turns() for lane in Lane}
         self.conflict_lines = ConflictLines(environment.now)
+        self.places = Places(environment.now)
         self.leaders = Leaders(routes, environment.now, direct)
         self.follower = Follower(routes, environment)
         self._lines = retries.Lines()
@@ -138,6 +140,7 @@ class Sender:
         for turns in self.turns.values():
             turns.reset()
         self.conflict_lines.reset()
+        self.places.reset()
         self._chooser.forget_poll()
         self.leaders = self.leaders.successor()
 

@@ -21,6 +21,7 @@ from quorate._rules.effects import Invoke, Sleep, Steps, Wait
 from quorate._rules.ids import PendingWrite
 from quorate._rules.keys import LINEARIZABLE, Keys, ReadMode, read_mode
 from quorate._rules.locks import Lease
+from quorate._rules.places import RunPlace
 from quorate._rules.range_checks import Grant
 from quorate._rules.read_set import Part, ReadSet, Span, span_of
 from quorate._rules.retries import doubled
@@ -481,6 +482,7 @@ class _Runs:
         self._lease = lease
         self._now = keys.sender.environment.now
         self._lines = keys.sender.conflict_lines
+        self._places = keys.sender.places
         self._ticket = self._lines.new_ticket(keys.keyspace)
         self._uncertain: tuple[_Commit, PendingWrite] | None = None
         """The commit that may have been applied. The function does not run again while there is one."""
@@ -490,12 +492,18 @@ class _Runs:
         self._resolvers = turns.Turns()
 
     def repeat(self) -> Steps[Any]:
-        deadline, losses = self._keys.deadline(), _Losses()
+        began, deadline, losses = self._now(), self._keys.deadline(), _Losses()
         try:
             while True:
                 delay = losses.next_delay(self._keys)
                 run = Run(delay.keys, deadline, self._lease)
-                outcome, took = yield from self._run_with_delay(run, delay, deadline)
+                # First the place, or other writes would be delayed during the wait for it.
+                place = self._places.join(began)
+                try:
+                    yield from self._places.wait(place, deadline)
+                    outcome, took = yield from self._run_with_delay(run, place, delay, deadline)
+                finally:
+                    self._places.leave(place)
                 match outcome:
                     case _Commit() as commit:
                         self._applied = commit
@@ -508,7 +516,9 @@ class _Runs:
         finally:
             self._lines.leave(self._ticket)
 
-    def _run_once(self, run: Run, delay: _Delay, deadline: float) -> Steps[_Commit | _Outdated | Subject]:
+    def _run_once(
+        self, run: Run, place: RunPlace, delay: _Delay, deadline: float
+    ) -> Steps[_Commit | _Outdated | Subject]:
         """Returns a subject if the run has joined its line instead of committing."""
         outcome = yield from run.execute(self._function)
         if isinstance(outcome, _Outdated) or not outcome.operations:
@@ -516,26 +526,30 @@ class _Runs:
 
         # The commit would wait for this delay too.
         yield from delay.end_ranges()
-        keys = delay.keys
+        keys, write = delay.keys, None
         try:
             if subject := self._lines.begin_commit(self._ticket, run.contested()):
                 return subject
-            return (yield from self._apply(keys, deadline, outcome, PendingWrite(keys.sender.ids, None)))
+            write = PendingWrite(keys.sender.ids, None, self._places.begin_commit(place))
+            return (yield from self._apply(keys, deadline, outcome, write))
         finally:
+            if write is not None and write.waited is not None:
+                self._places.adapt(write.waited)
             self._lines.end_commit(self._ticket)
 
     def _run_with_delay(
-        self, run: Run, delay: _Delay, deadline: float
+        self, run: Run, place: RunPlace, delay: _Delay, deadline: float
     ) -> Steps[tuple[_Commit | _Outdated | Subject, float]]:
         """Also returns the time of the run."""
         yield from delay.begin(deadline)
         began = self._now()
         try:
-            outcome = yield from self._run_once(run, delay, deadline)
+            outcome = yield from self._run_once(run, place, delay, deadline)
         except Exception:
             yield from delay.end()
             raise
         took = self._now() - began
+        self._places.leave(place)
         yield from delay.end()
         return outcome, took
 
