@@ -8149,6 +8149,10 @@ pub struct ApplyStepResponse {
     /// The outcome, encoded as in the result of a log entry.
     #[prost(bytes = "bytes", tag = "1")]
     pub outcome: ::prost::bytes::Bytes,
+    /// After a step that has stored intents: the sum of each of its additions, in their order. Empty if the leader could
+    /// not read them all, and from nodes up to 0.11.0.
+    #[prost(sint64, repeated, tag = "2")]
+    pub sums: ::prost::alloc::vec::Vec<i64>,
 }
 /// Asks about one attempt to write to several shards.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -565,7 +565,7 @@ pub enum WriteAnswer {
         /// Set if a range deletion stopped at its limit or at the end of the shard. Continue from this key
         /// with a new id.
         resume: Option<Key>,
-        /// The new numbers of [`Write::added_keys`]. Empty in the answer of a node to which the write was forwarded.
+        /// The new numbers of [`Write::added_keys`]. A node to which the write was forwarded may leave them all out.
         numbers: Vec<i64>,
         /// The wait for its first turn in the node that has coordinated it.
         waited: QueueTime,

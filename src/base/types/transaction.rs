@@ -52,6 +52,11 @@ impl Part {
         self.operations.iter().map(Mutation::key).chain(conditions)
     }
 
+    /// The keys whose numbers the part adds to, in the order of the operations.
+    pub fn added_keys(&self) -> impl Iterator<Item = &Key> {
+        self.operations.iter().filter(|operation| operation.adds()).map(Mutation::key)
+    }
+
     pub fn has_bounds(&self) -> bool {
         self.conditions.iter().any(|(_, condition)| condition.is_bound())
     }

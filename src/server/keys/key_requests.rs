@@ -226,8 +226,9 @@ pub(crate) async fn ask_keys<A>(
     answer_of(serve_keys(host, request, context).await?)
 }
 
-/// Adds the new numbers to the answer of a write that adds to numbers. They are the values at the version of the write, so
-/// a repeated request gets the same ones. The node that has forwarded a write reads them, since it reaches all shards.
+/// Reads the new numbers of a write that adds to numbers, if its answer lacks them: a leader has release 0.11.0 or earlier, or
+/// an earlier attempt has committed. They are the values at the version of the write, so a repeated request gets the same
+/// ones. The node that has forwarded a write reads them, since it reaches all shards.
 async fn with_numbers(
     host: &Host,
     write: &Write,
@@ -240,7 +241,9 @@ async fn with_numbers(
     }
 
     match written {
-        KeyResponse::Write(WriteAnswer::Done { version, deleted, resume, waited, .. }, answered) => {
+        KeyResponse::Write(WriteAnswer::Done { version, deleted, resume, numbers, waited }, answered)
+            if numbers.len() != write.added_keys().count() =>
+        {
             let numbers = try_join_all(keys.map(|key| number_at(host, key, version, context))).await;
             // The write has been applied, so the error must not say that it had no effect.
             let numbers = numbers.map_err(|error| Error::Unknown {
@@ -386,7 +389,7 @@ async fn answer_here(
             }
 
             let applied = replica.reader().last_timestamp();
-            let (answer, answered) = match transactions::extent(replica, write) {
+            let (mut answer, answered) = match transactions::extent(replica, write) {
                 Extent::OneShard(bounds) => replica.write(write, bounds, turn_of(write, until)).await?,
                 Extent::SeveralShards => host.transactions.write(write.clone(), until).await?,
                 // The shard with the first key may know the result of an earlier attempt.
@@ -398,6 +401,11 @@ async fn answer_here(
 
             if is_request_id_reused(replica, write, &answer, applied).await {
                 return Err(Error::reused_request_id());
+            }
+
+            let lacks_numbers = matches!(&answer, WriteAnswer::Done { numbers, .. } if numbers.is_empty());
+            if lacks_numbers && write.operations().iter().any(Mutation::adds) {
+                replica.fill_numbers(write, &mut answer, &BTreeMap::new()).boxed().await;
             }
             Ok(KeyResponse::Write(answer, answered))
         }

@@ -55,6 +55,7 @@ pub mod apply_merge;
 pub mod footprint;
 pub mod read;
 mod slow_disk;
+mod sums;
 mod changes;
 mod range_check;
 mod short_reads;

@@ -6,7 +6,7 @@ use quorate::types::transaction::{Attempt, AttemptState, Finish, Protect, Step, 
 use quorate::types::{KeyRange, RequestId, ShardId, Timestamp};
 use quorate::wire::request::{
     AttemptQuestion, HoldAction, HoldKeys, InternalRequest, InternalResponse, KeyspaceClosure, Request,
-    StepRequest,
+    StepAnswer, StepRequest,
 };
 
 const ATTEMPT: Attempt = Attempt { shard: ShardId(5), term: 3, number: 7 };
@@ -47,9 +47,12 @@ pub(super) fn requests() -> Vec<Request> {
 pub(super) fn outcome(request: &StepRequest) -> InternalResponse {
     let rest = request.may_wait.then(|| "k5".into());
     if matches!(request.step, Step::Protect(_)) {
-        return InternalResponse::ApplyStep(StepOutcome::Protected { timestamp: Timestamp(7), rest });
+        return InternalResponse::ApplyStep(StepOutcome::Protected { timestamp: Timestamp(7), rest }.into());
     }
-    InternalResponse::ApplyStep(StepOutcome::Finished { rest })
+    InternalResponse::ApplyStep(StepAnswer {
+        outcome: StepOutcome::Finished { rest },
+        sums: vec![i64::MIN, 0, 7],
+    })
 }
 
 pub(super) fn state(question: &AttemptQuestion) -> InternalResponse {

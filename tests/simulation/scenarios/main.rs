@@ -33,6 +33,7 @@ mod silent_nodes;
 mod sizes;
 mod slow_readers;
 mod steps;
+mod sums;
 mod switch;
 mod time_limits;
 mod timelines;

@@ -8,12 +8,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use quorate_base::codec::value;
-use quorate_base::types::transaction::{Attempt, AttemptState, StepOutcome};
+use quorate_base::types::transaction::{Attempt, AttemptState};
 use quorate_base::types::{RequestId, ShardId, Timestamp};
 
 use crate::error::{Error, Result};
 use crate::wire::proto::v1;
-use crate::wire::request::{AttemptQuestion, HoldAction, HoldKeys, StepRequest};
+use crate::wire::request::{AttemptQuestion, HoldAction, HoldKeys, StepAnswer, StepRequest};
 
 const FORMAT: u8 = 1;
 
@@ -25,12 +25,12 @@ pub fn step_of(request: v1::ApplyStepRequest) -> Result<StepRequest> {
     Ok(StepRequest { step: decoded("step", &request.step)?, may_wait: request.may_wait })
 }
 
-pub fn outcome_out(outcome: StepOutcome) -> v1::ApplyStepResponse {
-    v1::ApplyStepResponse { outcome: encoded(&outcome) }
+pub fn outcome_out(StepAnswer { outcome, sums }: StepAnswer) -> v1::ApplyStepResponse {
+    v1::ApplyStepResponse { outcome: encoded(&outcome), sums }
 }
 
-pub fn outcome_of(response: v1::ApplyStepResponse) -> Result<StepOutcome> {
-    decoded("outcome", &response.outcome)
+pub fn outcome_of(response: v1::ApplyStepResponse) -> Result<StepAnswer> {
+    Ok(StepAnswer { outcome: decoded("outcome", &response.outcome)?, sums: response.sums })
 }
 
 pub fn question_out(question: AttemptQuestion) -> v1::AttemptStateRequest {

@@ -8,14 +8,15 @@ use quorate_base::types::placement::{PlacementAnswer, PlacementCommand, ReportRe
 use quorate_base::types::report::Report;
 use quorate_base::types::samples::{HistoryPart, HistoryQuery};
 use quorate_base::types::shard::ShardDescriptor;
-use quorate_base::types::transaction::{AttemptState, StepOutcome};
+use quorate_base::types::transaction::AttemptState;
 use quorate_base::types::{GroupId, Key, NodeId, Position, Timestamp};
 
 use crate::wire::merge::{MergeReply, MergeRequest};
 use crate::wire::request::{
     AttemptQuestion, Check, CheckResult, Confirmation, CreateReplica, Creation, EtcdAnswer, EtcdRequest,
     Fitness, FormRequest, FormResponse, HoldKeys, JoinRequest, JoinResponse, MembershipStatus, NodeSurvey,
-    QuietAnswer, QuietHeartbeats, RecoveryStep, ReplicaName, Route, StepRequest, TimeLeft, requests,
+    QuietAnswer, QuietHeartbeats, RecoveryStep, ReplicaName, Route, StepAnswer, StepRequest, TimeLeft,
+    requests,
 };
 
 requests! {
@@ -56,7 +57,7 @@ requests! {
     /// that has ended on the receiving node.
     lease_times: LeaseTimes(keyspace: KeyspaceName, token: Timestamp) -> times: Option<Vec<TimeLeft>>;
     /// Applies a step of a write to several shards. For the leader of the shard.
-    apply_step: ApplyStep(request: Box<StepRequest>) -> outcome: StepOutcome;
+    apply_step: ApplyStep(request: Box<StepRequest>) -> answer: StepAnswer;
     /// Returns whether an attempt to write to several shards can still commit. For the leader of its first shard.
     attempt_state: AttemptState(question: AttemptQuestion) -> state: AttemptState;
     /// Returns whether any of these keys of one shard may have changed since they were read at a timestamp.

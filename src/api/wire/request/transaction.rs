@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU64;
 
-use quorate_base::types::transaction::{Attempt, Step};
+use quorate_base::types::transaction::{Attempt, Step, StepOutcome};
 use quorate_base::types::{Key, RequestId};
 
 /// Applies a step. For the leader of the shard with its first key.
@@ -11,6 +11,21 @@ pub struct StepRequest {
     pub step: Step,
     /// Whether the attempt has no intents in other shards, so that the step may wait for older writes too.
     pub may_wait: bool,
+}
+
+/// The answer to a [`StepRequest`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StepAnswer {
+    pub outcome: StepOutcome,
+    /// After a step that has stored intents: the sum of each of its additions, in their order. Empty if the leader could
+    /// not read them all, and from nodes up to 0.11.0.
+    pub sums: Vec<i64>,
+}
+
+impl From<StepOutcome> for StepAnswer {
+    fn from(outcome: StepOutcome) -> StepAnswer {
+        StepAnswer { outcome, sums: Vec::new() }
+    }
 }
 
 /// Asks whether an attempt can still commit. For the leader of its first shard.

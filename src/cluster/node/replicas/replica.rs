@@ -1,6 +1,7 @@
 //! One replica of a shard, for requests. Writes go to its proposer, linearizable reads through its barrier,
 //! and follower reads directly to the applied state.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -23,10 +24,11 @@ use quorate_base::injected::is_injected;
 use quorate_base::types::job::TaggedPage;
 use quorate_base::types::key::REQUEST_BYTES_MAX;
 use quorate_base::types::node::DiskSpace;
-use quorate_base::types::request::{Answered, KeyVersion, ReadKind, StoredValue};
+use quorate_base::types::request::{Answered, KeyVersion, ReadKind, StoredValue, Write, WriteAnswer};
 use quorate_base::types::shard::{Epoch, ShardDescriptor};
 use quorate_base::types::standby::OWN_STATE;
-use quorate_base::types::{Key, NodeId, Position, Timestamp};
+use quorate_base::types::transaction::Attempt;
+use quorate_base::types::{Key, NodeId, Position, Timestamp, number};
 use quorate_storage::mvcc::Seen;
 use quorate_storage::mvcc::read::ScanPage;
 use quorate_storage::shard::command::{Answer, Body, SizeCorrection, Split, SplitOutcome};
@@ -294,6 +296,47 @@ impl Replica {
         }
         let (reader, key) = (self.reader().clone(), key.clone());
         Box::pin(self.inner.disk_reads.run(move || reader.get(&key, at))).await
+    }
+
+    /// The numbers that these keys get if the attempt commits. Empty if one of them cannot be read. Cancel-safe.
+    pub async fn intended_sums(&self, keys: Vec<Key>, attempt: Attempt) -> Vec<i64> {
+        if let Some(sums) = self.reader().try_intended_sums(&keys, attempt) {
+            return sums;
+        }
+        let reader = self.reader().clone();
+        self.inner.disk_reads.run(move || reader.intended_sums(&keys, attempt)).await
+    }
+
+    /// Puts the new numbers into the answer to a write that this replica has applied, if it finds them all. `elsewhere` has
+    /// those of other shards. Versions never change, so the reads need no barrier. Cancel-safe.
+    pub async fn fill_numbers(
+        &self,
+        write: &Write,
+        answer: &mut WriteAnswer,
+        elsewhere: &BTreeMap<Key, i64>,
+    ) {
+        let WriteAnswer::Done { version, numbers, .. } = answer else {
+            return;
+        };
+
+        let keys: Vec<&Key> = write.added_keys().collect();
+        let mut found = Vec::with_capacity(keys.len());
+        for key in keys {
+            let number = match elsewhere.get(key) {
+                Some(sum) => Some(*sum),
+                None => self.number_of_version(key, *version).await,
+            };
+            let Some(number) = number else {
+                return;
+            };
+            found.push(number);
+        }
+        *numbers = found;
+    }
+
+    async fn number_of_version(&self, key: &Key, version: Timestamp) -> Option<i64> {
+        let stored = self.read_key(key, Some(version)).await.ok()?.value.into_option()?;
+        number::parse(&stored.value).filter(|_| stored.version == version)
     }
 
     /// If the disk is slow, brings these keys into the cache of the engine, many at once. Cancel-safe.

@@ -7,7 +7,9 @@ use futures::FutureExt as _;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use quorate_api::error::{Error, Result};
-use quorate_api::wire::request::{AttemptQuestion, HoldAction, HoldKeys, InternalRequest, StepRequest};
+use quorate_api::wire::request::{
+    AttemptQuestion, HoldAction, HoldKeys, InternalRequest, StepAnswer, StepRequest,
+};
 use quorate_base::types::transaction::{AttemptState, Step, StepOutcome};
 use quorate_base::types::{Key, RequestId};
 use quorate_cluster::node::replicas::key_waits::is_undecided;
@@ -31,12 +33,13 @@ pub(super) async fn send_step(host: &Host, request: StepRequest, until: Instant)
     // Like a write with an id, a step can be repeated.
     let repeatable = Repeatable::Write(RequestId::default());
     let sent = repeat(repeatable, context, silence(host, &key), || apply_step(host, &request, context));
-    timeout_at(until, sent).await.unwrap_or_else(|_| Err(silent()))
+    let answer = timeout_at(until, sent).await.map_err(|_| silent())??;
+    Ok(answer.outcome)
 }
 
 /// Like [`send_step`], for a step that stores intents. Gives up early unless the shard has a leader with a majority that works
 /// on the step. If it gave up on a slow shard too, that would store the intents, remove them, and get the step again.
-pub(super) async fn send_intents(host: &Host, request: StepRequest, until: Instant) -> Result<StepOutcome> {
+pub(super) async fn send_intents(host: &Host, request: StepRequest, until: Instant) -> Result<StepAnswer> {
     let (context, key) = (Context::of_node(&host.cluster.access, until), key_of(&request.step));
     let repeating = Context { until: until.min(Instant::now() + PATIENCE), ..context };
     let repeatable = Repeatable::Write(RequestId::default());
@@ -85,9 +88,9 @@ pub(crate) async fn apply_step(
     host: &Host,
     request: &StepRequest,
     context: Context<'_>,
-) -> Result<StepOutcome> {
+) -> Result<StepAnswer> {
     let forwarded = || InternalRequest::apply_step(Box::new(request.clone()));
-    let here = |replica| async move { apply_here(host, &replica, request.clone(), context.until).await };
+    let here = |replica| async move { apply_here(host, &replica, request, context.until).await };
     host.answer(&key_of(&request.step), forwarded, context, here).await
 }
 
@@ -127,13 +130,24 @@ pub(crate) async fn hold(host: &Host, hold: HoldKeys, context: Context<'_>) -> R
 async fn apply_here(
     host: &Host,
     replica: &Replica,
-    request: StepRequest,
+    request: &StepRequest,
     until: Instant,
-) -> Result<StepOutcome> {
+) -> Result<StepAnswer> {
     let StepRequest { step, may_wait } = request;
     replica.group().leading()?;
-    host.check_space_for_step(replica, &step)?;
-    replica.step_after_key_wait(step, may_wait, until).await
+    host.check_space_for_step(replica, step)?;
+    let outcome = replica.step_after_key_wait(step.clone(), *may_wait, until).await?;
+
+    if let Step::Prepare(prepare) | Step::PrepareKeepingHistory(prepare) = step
+        && matches!(outcome, StepOutcome::Prepared { .. })
+    {
+        let keys: Vec<Key> = prepare.part.added_keys().cloned().collect();
+        if !keys.is_empty() {
+            let sums = replica.intended_sums(keys, prepare.attempt).boxed().await;
+            return Ok(StepAnswer { outcome, sums });
+        }
+    }
+    Ok(outcome.into())
 }
 
 async fn state_here(host: &Host, replica: &Replica, question: &AttemptQuestion) -> Result<AttemptState> {

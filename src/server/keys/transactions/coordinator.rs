@@ -13,6 +13,7 @@
 //! The client gets its answer after the commit. Afterwards the intents become versions. If that fails, `recovery.rs` does
 //! it. While the version is ahead of the clock, the answer waits for that: see [`coordinate`].
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,13 +23,13 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::debug;
 
 use quorate_api::error::{Effect, Error, Result};
-use quorate_api::wire::request::StepRequest;
+use quorate_api::wire::request::{StepAnswer, StepRequest};
 use quorate_base::env::rng::Randomness;
 use quorate_base::hlc::OBSERVE_AHEAD_MS_MAX;
 use quorate_base::injected::is_injected;
 use quorate_base::telemetry::{metrics, traffic};
 use quorate_base::types::key::KEY_BYTES_MAX;
-use quorate_base::types::request::{Write, WriteOutcome};
+use quorate_base::types::request::{Mutation, Write, WriteOutcome};
 use quorate_base::types::shard::ShardDescriptor;
 use quorate_base::types::transaction::{
     Attempt, Commit, Elsewhere, Finish, Forget, Part, Prepare, Protect, Step, StepOutcome,
@@ -237,8 +238,9 @@ impl Coordinator<'_> {
             |running, committed, ranges| UnfinishedAttempt { running, place, committed, first_key, ranges };
 
         let mut intent_ranges = Vec::new();
+        let mut sums = BTreeMap::new();
         let elsewhere = match self.precheck(&plan, has_waited).await {
-            Ok(None) => self.store_intents(&replica, &plan, suspect, &mut intent_ranges).await,
+            Ok(None) => self.store_intents(&replica, &plan, suspect, &mut intent_ranges, &mut sums).await,
             Ok(Some(failed)) => Ok(Elsewhere::Refused(failed)),
             Err(failure) => Err(failure.into()),
         };
@@ -275,10 +277,16 @@ impl Coordinator<'_> {
                     metrics::write_crossed();
                     traffic::write_crossed();
                 }
-                AttemptOutcome::Decided(
-                    replica.answer_to(request, outcome),
-                    unfinished(running, version, intent_ranges),
-                )
+
+                let mut result = replica.answer_to(request, outcome);
+                // If an earlier attempt has committed, the sums of this one include the additions twice.
+                if committed
+                    && self.write.operations().iter().any(Mutation::adds)
+                    && let Ok((answer, _)) = &mut result
+                {
+                    Box::pin(replica.fill_numbers(self.write, answer, &sums)).await;
+                }
+                AttemptOutcome::Decided(result, unfinished(running, version, intent_ranges))
             }
             Ok(_) => {
                 self.pending.set_obstacle(busy_key());
@@ -351,7 +359,8 @@ impl Coordinator<'_> {
         Box::pin(precheck::failure(self.host, self.write, &plan.divided, &plan.ranges)).await
     }
 
-    /// Does all steps before the commit. Adds the ranges in which the attempt may have intents to `intent_ranges`.
+    /// Does all steps before the commit. Adds the ranges in which the attempt may have intents to `intent_ranges`, and
+    /// the sums that the shards report to `sums`.
     #[expect(clippy::result_large_err, reason = "an attempt has only one outcome")]
     async fn store_intents(
         &self,
@@ -359,6 +368,7 @@ impl Coordinator<'_> {
         plan: &AttemptPlan,
         suspect: Option<Key>,
         intent_ranges: &mut Vec<KeyRange>,
+        sums: &mut BTreeMap<Key, i64>,
     ) -> Result<Elsewhere, AttemptOutcome> {
         let began = Instant::now();
         let mut timestamps = Vec::new();
@@ -379,13 +389,17 @@ impl Coordinator<'_> {
         // Record the ranges before returning an error: a failed prepare may have stored its intents.
         for (part, answer) in parts.iter().zip(&answers) {
             match answer {
-                Ok(StepOutcome::Blocked) => {}
+                Ok(StepAnswer { outcome: StepOutcome::Blocked, .. }) => {}
                 Err((error, _)) if is_undecided(error) => {}
                 Ok(_) | Err(_) => intent_ranges.push(range_of(part)),
             }
+            if let Ok(answer) = answer {
+                sums.extend(part.added_keys().cloned().zip(answer.sums.iter().copied()));
+            }
         }
 
-        let answers = answers.into_iter().collect::<Result<Vec<_>, _>>()?;
+        let outcomes = answers.into_iter().map(|answer| answer.map(|answer| answer.outcome));
+        let answers = outcomes.collect::<Result<Vec<_>, _>>()?;
         let elsewhere = plan.divided.elsewhere(&answers, protected).ok_or(AttemptOutcome::Blocked)?;
 
         timestamps.extend(answers.iter().filter_map(|answer| match answer {
@@ -474,7 +488,7 @@ impl Coordinator<'_> {
         parts: &[Part],
         suspect: Option<Key>,
         until: Instant,
-    ) -> Vec<Result<StepOutcome, (Error, Key)>> {
+    ) -> Vec<Result<StepAnswer, (Error, Key)>> {
         // Without intents elsewhere, the attempt may wait for older writes too.
         let may_wait = parts.len() == 1 && !self.write.has_ranges();
         let is_suspect = |part: &Part| suspect.as_ref().is_some_and(|key| part.keys().any(|own| own == key));
@@ -487,7 +501,7 @@ impl Coordinator<'_> {
         let prepared = parts.iter().enumerate().map(|(index, part)| async move {
             match first {
                 Some((asked, answer)) if *asked == index => answer.clone(),
-                Some((_, Err(_))) => Ok(StepOutcome::Blocked),
+                Some((_, Err(_))) => Ok(StepOutcome::Blocked.into()),
                 Some(_) | None => self.prepare_part(attempt, part, may_wait, until).await,
             }
         });
@@ -500,7 +514,7 @@ impl Coordinator<'_> {
         part: &Part,
         may_wait: bool,
         until: Instant,
-    ) -> Result<StepOutcome, (Error, Key)> {
+    ) -> Result<StepAnswer, (Error, Key)> {
         let first_key = self.write.first_key().clone();
         let request = self.write.id;
         let prepare = Prepare { attempt, first_key, request, part: part.clone() };

@@ -13,6 +13,8 @@
 //! forget   s1  removes the commit record
 //! ```
 //!
+//! The answer to a prepare has the sums of its additions, so the client gets them without a wait for the finish.
+//!
 //! If a condition fails, the intents are removed and no key changes. If the coordinator fails, the leader of
 //! s2 asks the leader of s1 for the outcome: it finishes the intent if the write has committed, and removes
 //! it if the attempt has ended without a commit.

@@ -82,7 +82,8 @@ pub(super) async fn protect(
     let mut highest = Timestamp::ZERO;
     loop {
         let step = Step::Protect(protect.clone());
-        let (timestamp, rest) = match send_intents(host, StepRequest { step, may_wait }, until).await? {
+        let (timestamp, rest) = match send_intents(host, StepRequest { step, may_wait }, until).await?.outcome
+        {
             StepOutcome::Protected { timestamp, rest } => (timestamp, rest),
             StepOutcome::Blocked => return Ok(None),
             other => return Err(Error::Internal(format!("unexpected outcome of a step: {other:?}"))),
