@@ -26,6 +26,7 @@ use quorate_base::types::{ClusterId, Key, KeyRange, Timestamp};
 
 use crate::ids::JobIds;
 use crate::lines::Lines;
+use crate::lock_waiters::LockLines;
 use crate::places::Places;
 use crate::sender::Sender;
 use crate::watch;
@@ -40,6 +41,7 @@ pub struct Kv {
     session: Option<Arc<AtomicU64>>,
     lines: Arc<Lines>,
     places: Arc<Places>,
+    lock_lines: Arc<LockLines>,
     scans_per_shard: bool,
     scans_skip_etcd: bool,
     job: Option<Arc<JobIds>>,
@@ -54,6 +56,7 @@ impl Kv {
             session: None,
             lines: Arc::default(),
             places: Arc::default(),
+            lock_lines: Arc::default(),
             scans_per_shard: false,
             scans_skip_etcd: false,
             job: None,
@@ -130,6 +133,10 @@ impl Kv {
 
     pub(super) fn lines(&self) -> &Arc<Lines> {
         &self.lines
+    }
+
+    pub(super) fn lock_lines(&self) -> &LockLines {
+        &self.lock_lines
     }
 
     /// A client of the same session that is in no keyspace.

@@ -59,6 +59,7 @@ pub mod batches;
 pub mod sender;
 pub mod watch;
 mod lines;
+mod lock_waiters;
 pub mod kv;
 pub mod put_many;
 mod put_many_driver;

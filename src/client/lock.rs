@@ -18,6 +18,7 @@ use quorate_base::types::ttl::RESTARTED_MAX;
 use quorate_base::types::{Key, KeyRange, Timestamp, Ttl, Value};
 
 use crate::kv::{Expiring, Kv, Outcome, WriteOptions};
+use crate::lock_waiters::pause;
 use crate::watch::{WatchBatch, WatchOptions};
 
 /// The pause after an error, so that a client whose requests fail at once does not flood the nodes.
@@ -61,8 +62,15 @@ impl Kv {
         }
         let end = wait.and_then(|wait| Instant::now().checked_add(wait));
         let is_over = || end.is_some_and(|end| Instant::now() >= end);
+
+        // If the time ends in the line, the waiter still tries once.
+        let place = self.lock_lines().join(self.keyspace().cloned(), key.clone());
+        let _front = unless_ended(end, place.reach_front()).await;
+
         let mut changes = None;
+        let mut missed: u32 = 0;
         loop {
+            let began = Instant::now();
             match self.try_lock(key.clone(), ttl).await {
                 Ok(None) if !is_over() => {}
                 Err(error) if can_pass(&error) && !is_over() => {
@@ -74,11 +82,14 @@ impl Kv {
             let watch = changes.get_or_insert_with(|| {
                 self.watch(WatchOptions::of(KeyRange::of_key(&key))).enumerate().boxed()
             });
-            let waited = match end {
-                None => may_be_free(watch).await,
-                Some(end) => timeout_at(end, may_be_free(watch)).await.unwrap_or(Ok(())),
+            let last_try = began.elapsed();
+            let next_pause = || {
+                let drawn = pause(missed, last_try, self.sender().ids().jitter());
+                missed = missed.saturating_add(1);
+                drawn
             };
-            match waited {
+            let waited = unless_ended(end, may_be_free(watch, next_pause)).await;
+            match waited.unwrap_or(Ok(())) {
                 // As after a restore. Only the present state of the key matters.
                 Err(error) if error.is_history_lost() => changes = None,
                 other => other?,
@@ -217,17 +228,39 @@ impl Claim {
     }
 }
 
-/// Returns after a deletion of the key, and when the watch is open, since the key can have been deleted just before.
-async fn may_be_free(changes: &mut BoxStream<'static, (usize, Result<WatchBatch>)>) -> Result<()> {
+/// Returns after a deletion of the key and a pause in which no other client has taken it. Also returns when the watch is open,
+/// since the key can have been deleted just before.
+async fn may_be_free(
+    changes: &mut BoxStream<'static, (usize, Result<WatchBatch>)>,
+    mut next_pause: impl FnMut() -> Duration,
+) -> Result<()> {
+    let mut try_at = None;
     loop {
-        match changes.next().await.ok_or_else(ended)? {
-            // Renewals of the holder.
-            (1.., Ok(batch))
-                if !batch.changes.is_empty() && batch.changes.iter().all(|change| change.value.is_some()) => {
-            }
+        let Some(next) = unless_ended(try_at, changes.next()).await else { return Ok(()) };
+        let last = match next.ok_or_else(ended)? {
+            (1.., Ok(mut batch)) => batch.changes.pop(),
             (_, Err(error)) if !can_pass(&error) => return Err(error),
-            (_, Ok(_) | Err(_)) => return Ok(()),
+            (_, Ok(_) | Err(_)) => None,
+        };
+        let Some(last) = last else { return Ok(()) };
+        if last.value.is_some() {
+            try_at = None;
+            continue;
         }
+
+        // A timer would take a millisecond even for no pause.
+        let drawn = next_pause();
+        if drawn.is_zero() {
+            return Ok(());
+        }
+        try_at = Some(Instant::now() + drawn);
+    }
+}
+
+async fn unless_ended<T>(end: Option<Instant>, work: impl Future<Output = T>) -> Option<T> {
+    match end {
+        None => Some(work.await),
+        Some(end) => timeout_at(end, work).await.ok(),
     }
 }
 
@@ -237,4 +270,43 @@ fn can_pass(error: &Error) -> bool {
 
 fn ended() -> Error {
     Error::Internal("the task of the lock has ended".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::stream;
+    use quorate_base::types::request::KeyVersion;
+
+    use super::*;
+
+    /// The seconds until a waiter with pauses of 5 s tries. A batch arrives each second, with `p` for a put and `d` for a deletion.
+    async fn seconds_to_try(batches: &[&str]) -> u64 {
+        let arriving = stream::iter(batches.iter().map(|kinds| batch_of(kinds)).collect::<Vec<_>>()).then(
+            |batch| async move {
+                sleep(Duration::from_secs(1)).await;
+                (1_usize, Ok::<_, Error>(batch))
+            },
+        );
+        let mut changes = arriving.chain(stream::pending()).boxed();
+
+        let began = Instant::now();
+        may_be_free(&mut changes, || Duration::from_secs(5)).await.unwrap();
+        began.elapsed().as_secs()
+    }
+
+    fn batch_of(kinds: &str) -> WatchBatch {
+        let changes = kinds.chars().map(|kind| KeyVersion {
+            key: "lock".into(),
+            value: (kind == 'p').then(|| "holder".into()),
+            version: Timestamp::ZERO,
+            ttl: None,
+        });
+        WatchBatch { changes: changes.collect(), resolved: None }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_waiter_skips_a_deletion_if_a_put_follows_before_the_end_of_its_pause() {
+        assert_eq!(seconds_to_try(&["pd"]).await, 1 + 5);
+        assert_eq!(seconds_to_try(&["d", "p", "dp", "p", "p", "p", "p", "p", "p", "d"]).await, 10 + 5);
+    }
 }
