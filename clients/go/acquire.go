@@ -7,6 +7,7 @@ import (
 	"crypto/rand"
 	"encoding/hex"
 	"errors"
+	mathrand "math/rand/v2"
 	"strings"
 	"time"
 )
@@ -20,12 +21,19 @@ func (c *Client) acquire(ctx context.Context, o *options) (*Lock, error) {
 		defer cancel()
 	}
 
+	isAtFront, leave := c.sender.lockLines.reachFront(wait, lockName{c.keyspace, o.key})
+	defer leave()
+
 	// With Wait(0), the only try still needs time.
 	first := wait
 	if o.wait < requestTimeMin {
 		first = ctx
 	}
-	lock, err := c.tryLock(first, o)
+	var lock *Lock
+	var err error
+	if isAtFront || first.Err() == nil {
+		lock, err = c.tryLock(first, o)
+	}
 	for lock == nil {
 		obstacle := "its key exists, so another client holds it"
 		isOutage := errors.Is(err, ErrUnavailable)
@@ -52,17 +60,88 @@ func (c *Client) takeWhenFree(ctx context.Context, o *options) (*Lock, error) {
 	if err != nil {
 		return nil, err
 	}
-	defer watch.Close()
+	states, stop := followKey(watch)
+	defer stop()
 
-	// The holder may have released the lock before the watch was open.
-	lock, err := c.tryLock(ctx, o)
-	for lock == nil && err == nil {
-		var event Event
-		if event, err = watch.next(); event.Kind == EventDelete || event.Kind == EventReset {
-			lock, err = c.tryLock(ctx, o)
+	missed, lastTry := 0, time.Duration(0)
+	nextPause := func() time.Duration {
+		pause := lockPause(missed, lastTry, mathrand.Float64())
+		missed++
+		// The try needs time too.
+		if deadline, hasDeadline := ctx.Deadline(); hasDeadline {
+			return min(pause, time.Until(deadline)/2)
+		}
+		return pause
+	}
+
+	// The holder may have released the lock before the watch was open, so the first try does not wait.
+	for {
+		began := time.Now()
+		if lock, err := c.tryLock(ctx, o); lock != nil || err != nil {
+			return lock, err
+		}
+		lastTry = time.Since(began)
+		if err := waitUntilFree(states, nextPause); err != nil {
+			return nil, err
 		}
 	}
-	return lock, err
+}
+
+// keyState is what the watch of a lock has last shown, or why it has ended.
+type keyState struct {
+	isFree bool
+	err    error
+}
+
+// waitUntilFree returns after a deletion of the key and a pause in which no other client has taken it.
+func waitUntilFree(states <-chan keyState, nextPause func() time.Duration) error {
+	var pauseEnd <-chan time.Time
+	for {
+		select {
+		case <-pauseEnd:
+			return nil
+		case state := <-states:
+			if state.err != nil {
+				return state.err
+			}
+			pauseEnd = nil
+			if state.isFree {
+				pauseEnd = time.After(nextPause())
+			}
+		}
+	}
+}
+
+// followKey reads a watch in a goroutine, because Watch.next has no timeout. stop closes the watch.
+func followKey(watch *Watch) (states <-chan keyState, stop func()) {
+	sent := make(chan keyState)
+	go func() {
+		defer close(sent)
+		for state := (keyState{}); state.err == nil; {
+			state = nextKeyState(watch)
+			sent <- state
+		}
+	}()
+
+	return sent, func() {
+		watch.Close()
+		for range sent {
+		}
+	}
+}
+
+// nextKeyState waits for a change, and skips to the last one that has arrived.
+func nextKeyState(watch *Watch) (state keyState) {
+	for hasChanged := false; !hasChanged || len(watch.position.events) > 0; {
+		event, err := watch.next()
+		if err != nil {
+			return keyState{err: err}
+		}
+		if event.Kind != EventResolved {
+			hasChanged, state.isFree = true, event.Kind != EventPut
+		}
+	}
+	return state
 }
 
 // tryLock returns neither a lock nor an error if another client holds it.

@@ -62,6 +62,7 @@ type sender struct {
 	outageLog outageLog
 	lines     *lines
 	places    *runPlaces
+	lockLines lockLines
 	direct    *director
 
 	small, large, watches permits
