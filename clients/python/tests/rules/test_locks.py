@@ -6,7 +6,7 @@ import pytest
 
 import quorate
 from quorate import ops
-from quorate._rules import locks
+from quorate._rules import lock_waiters, locks
 from quorate._rules.transactions import transact
 
 from .script import SILENCE, UNKNOWN, After, Script, changes, condition_failed, done, found, refusal
@@ -103,6 +103,42 @@ def test_waiter_tries_again_after_a_deletion_but_not_after_a_renewal():
     renewed, deleted = changes((b"lock", b"x", 6)), changes((b"lock", None, 7))
     script = Script(TAKEN, changes(resolved=5), TAKEN, renewed, deleted, done(8))
     assert acquire(script).fence == 8
+
+
+def test_waiter_skips_a_deletion_if_a_put_has_arrived_with_it():
+    passed_on = changes((b"lock", None, 6), (b"lock", b"x", 7))
+    script = Script(TAKEN, changes(resolved=5), TAKEN, passed_on, changes((b"lock", None, 8)), done(9))
+    assert acquire(script).fence == 9
+
+
+def test_waiter_skips_a_deletion_if_a_put_arrives_in_its_pause(monkeypatch):
+    monkeypatch.setattr(lock_waiters, "pause", lambda missed, *_: 1 + missed)
+    events = changes((b"lock", None, 6)), changes((b"lock", b"x", 7)), changes((b"lock", None, 8))
+    script = Script(TAKEN, changes(resolved=5), TAKEN, *events, SILENCE, done(9))
+    assert (acquire(script).fence, script.time) == (9, 2)
+
+
+def test_longest_pause_is_zero_at_first_and_after_a_long_wait():
+    longest = [lock_waiters.pause(missed, 0.005, 0.999) for missed in (0, 1, 2, 16, 64, 256, 513, 2**30)]
+    assert longest == pytest.approx([0, 0, 0.01, 0.15, 0.15, 0.03, 0, 0])
+
+
+def test_waiter_behind_the_front_sends_nothing_unless_it_only_tries_once():
+    script = Script(done(7))
+    lines, name = script.keys.sender.lock_lines, ("", b"lock")
+    with lines.join(name), lines.join(name):
+        with pytest.raises(quorate.LockTimeout):
+            acquire(script, wait=60)
+        assert (script.time, script.calls, script.opens) == (60, [], [])
+        assert acquire(script, wait=0).fence == 7
+
+
+def test_waiters_reach_the_front_in_the_order_of_their_arrival():
+    lines, name = lock_waiters.LockLines(), ("", b"lock")
+    places = [lines.join(name) for _ in range(4)]
+    turns = [place.__enter__() for place in places]
+    places[1].__exit__(None, None, None)
+    assert [turn.is_granted for turn in turns] == [True, True, True, False]
 
 
 def test_waiter_gives_up_after_its_time():

@@ -2,18 +2,20 @@
 
 import math
 import threading
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from itertools import count
 
 from quorate import ops
-from quorate._rules import arguments
-from quorate._rules.effects import Shield, Steps
+from quorate._rules import arguments, lock_waiters
+from quorate._rules.effects import Shield, Steps, Wait
 from quorate._rules.keys import Keys
 from quorate._rules.retries import ATTEMPT_FIRST
 from quorate._rules.routes import LEARN_INTERVAL_MIN
 from quorate._rules.sender import Lane
 from quorate._rules.watches import Position, Watcher
 from quorate.errors import ConditionFailed, LockLost, LockTimeout, QuorateError, Unavailable, UnknownOutcome
-from quorate.types import Data, Delete, Reset, Time
+from quorate.types import Data, Delete, Put, Reset, Time
 
 # After a change of the leader, a wrong clock can shorten a longer time to live.
 TTL_S_MAX = 600
@@ -181,9 +183,18 @@ def acquire(keys: Keys, request: LockRequest) -> Steps[Lease]:
     until = keys.sender.environment.now() + request.wait
     if keys.timeout == math.inf:
         keys = keys.until(until, REQUEST_TIME_MIN)
-    lease = yield from _try_to_take(keys, request)
+
+    name, lines = (keys.keyspace, request.key), keys.sender.lock_lines
+    lease = None
+    # Otherwise the try would overtake the line.
+    if not request.wait or not lines.is_front_full(name):
+        lease = yield from _try_to_take(keys, request)
     if lease is None and keys.sender.time_left(until):
-        lease = yield from _take_when_free(keys, request, until)
+        with lines.join(name) as turn:
+            if not turn.is_granted:
+                yield Wait(turn, keys.sender.time_left(until))
+            if turn.is_granted:
+                lease = yield from _take_when_free(keys, request, until)
     if lease is None:
         raise LockTimeout(f"lock {request.key!r} did not become free within {request.wait:g} s")
     return lease
@@ -196,13 +207,32 @@ def _try_to_take(keys: Keys, request: LockRequest) -> Steps[Lease | None]:
 
 def _take_when_free(keys: Keys, request: LockRequest, until: float) -> Steps[Lease | None]:
     watcher = Watcher(keys, arguments.range_of_key(request.key), Position(current=True, after=None))
+    environment, handovers = keys.sender.environment, count()
     try:
         yield from watcher.open()
-        # The holder may have released the lock before the watch was open.
-        lease = yield from _try_to_take(keys, request)
-        while lease is None and keys.sender.time_left(until):
-            if isinstance((yield from watcher.next_event(until)), Delete | Reset):
-                lease = yield from _try_to_take(keys, request)
-        return lease
+        # The holder may have released the lock before the watch was open, so the first try does not wait.
+        while True:
+            began = environment.now()
+            if lease := (yield from _try_to_take(keys, request)):
+                return lease
+            if not (yield from _wait_until_free(keys, watcher, handovers, environment.now() - began, until)):
+                return None
     finally:
         watcher.close()
+
+
+def _wait_until_free(
+    keys: Keys, watcher: Watcher, handovers: Iterator[int], last_try: float, until: float
+) -> Steps[bool]:
+    """Waits for a deletion and a pause in which no other client takes the lock. False if `until` is first."""
+    environment = keys.sender.environment
+    try_at = math.inf
+    while keys.sender.time_left(until):
+        event = yield from watcher.next_event(until, wake_at=try_at)
+        if event is None:
+            break
+        if isinstance(event, Put):
+            try_at = math.inf
+        elif isinstance(event, Delete | Reset):
+            try_at = environment.now() + lock_waiters.pause(next(handovers), last_try, environment.jitter())
+    return try_at < math.inf

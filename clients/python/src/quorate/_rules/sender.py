@@ -30,6 +30,7 @@ from quorate._rules.failures import NO_TURN, Failure, other_cluster_at, unsuppor
 from quorate._rules.following import Follower
 from quorate._rules.ids import PendingWrite, RequestIds
 from quorate._rules.leaders import Leaders, Shortcut
+from quorate._rules.lock_waiters import LockLines
 from quorate._rules.pins import ClusterPin
 from quorate._rules.places import Places
 from quorate._rules.retries import ATTEMPT_FIRST, SMALL_BYTES_MAX
@@ -127,6 +128,7 @@ class Sender:
         self.turns = {lane: Turns() for lane in Lane}
         self.conflict_lines = ConflictLines(environment.now)
         self.places = Places(environment.now)
+        self.lock_lines = LockLines()
         self.leaders = Leaders(routes, environment.now, direct)
         self.follower = Follower(routes, environment)
         self._lines = retries.Lines()
@@ -141,6 +143,7 @@ class Sender:
             turns.reset()
         self.conflict_lines.reset()
         self.places.reset()
+        self.lock_lines = LockLines()
         self._chooser.forget_poll()
         self.leaders = self.leaders.successor()
 

@@ -116,14 +116,17 @@ class Watcher:
         if not self._was_open and (failure := (yield from self._connect(self._keys.deadline()))):
             self._raise_unless_closed(failure)
 
-    def next_event(self, until: float = math.inf) -> Steps[Event | None]:
-        """The next event; `None` at `until` or after `close`. Outlasts an outage. Cancel-safe."""
+    def next_event(self, until: float = math.inf, wake_at: float = math.inf) -> Steps[Event | None]:
+        """The next event; `None` at `until` or after `close`. Outlasts an outage. Cancel-safe.
+
+        `wake_at` also ends the wait, but no request: a node would look silent after so short a time.
+        """
         yield from self.open()
-        while not self._events and not self._is_closed and self._sender.time_left(until):
+        while not self._events and not self._is_closed and self._sender.time_left(min(until, wake_at)):
             if self._stream is None:
                 failure = yield from self._connect(min(self._keys.deadline(), until))
             else:
-                failure = yield from self._receive(self._stream, until)
+                failure = yield from self._receive(self._stream, until, wake_at)
             if failure is not None:
                 yield from self._recover(failure, until)
         return self._events.popleft() if self._events and not self._is_closed else None
@@ -142,7 +145,7 @@ class Watcher:
         if (stream := self._stream) is not None:
             stream.close()
 
-    def _receive(self, stream: Stream, until: float) -> Steps[Failure | None]:
+    def _receive(self, stream: Stream, until: float, wake_at: float) -> Steps[Failure | None]:
         yield from self._sender.maintain_routes(self._address, min(self._keys.deadline(), until))
         # The former source of a promoted standby would keep the stream open, without any changes.
         if self._sender.routes.has_left(self._position.cluster):
@@ -150,7 +153,8 @@ class Watcher:
             self._stream = None
             return failures.no_answer(self._address, "the client has moved to another cluster")
 
-        outcome = yield Receive(stream, min(ROUTE_CHECK_INTERVAL, self._sender.time_left(until)))
+        time_left = self._sender.time_left(min(until, wake_at))
+        outcome = yield Receive(stream, min(ROUTE_CHECK_INTERVAL, time_left))
         if not isinstance(outcome, Failure):
             self._events += [] if outcome is None else self._position.accept(outcome)
             return None
