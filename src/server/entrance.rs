@@ -68,6 +68,7 @@ struct Queue {
     peers: BTreeMap<NodeId, Peer>,
     waiting: Waiting,
     waiting_bytes_max: usize,
+    places_max: f64,
     last_number: u64,
 }
 
@@ -80,6 +81,7 @@ struct Waiting {
 
 struct Peer {
     places: f64,
+    places_max: f64,
     quickest: Duration,
     first: Line,
     repeated: Line,
@@ -105,12 +107,13 @@ pub fn overloaded() -> Error {
 }
 
 impl Entrance {
-    /// `budget_bytes` is the memory of the node for requests.
-    pub fn new(budget_bytes: usize) -> Entrance {
+    /// `budget_bytes` is the memory of the node for requests. `places_max` applies however quick a node is.
+    pub fn new(budget_bytes: usize, places_max: usize) -> Entrance {
         Entrance(Arc::new(Mutex::new(Queue {
             peers: BTreeMap::new(),
             waiting: Waiting::default(),
             waiting_bytes_max: budget_bytes / WAITING_SHARE,
+            places_max: places_max as f64,
             last_number: 0,
         })))
     }
@@ -127,15 +130,16 @@ impl Entrance {
             return Ok(None);
         };
 
-        let has_place = queue.peers.entry(node).or_default().maybe_take_place(arrival.round);
+        let new = Peer::new(queue.places_max);
+        let has_place = queue.peers.entry(node).or_insert(new).maybe_take_place(arrival.round);
         let ticket = if has_place { None } else { Some(queue.add_waiter(node, arrival)?) };
         Ok(Some(Place { entrance: self.clone(), node, round: arrival.round, ticket }))
     }
 
     /// Records the time of a finish at a node.
     pub fn record_finish(&self, node: NodeId, took: Duration) {
-        let Queue { peers, waiting, .. } = &mut *self.0.locked();
-        let peer = peers.entry(node).or_default();
+        let Queue { peers, waiting, places_max, .. } = &mut *self.0.locked();
+        let peer = peers.entry(node).or_insert(Peer::new(*places_max));
         peer.record_finish(took);
         peer.admit(waiting);
     }
@@ -162,7 +166,7 @@ impl Place {
 impl Drop for Place {
     fn drop(&mut self) {
         let Queue { peers, waiting, .. } = &mut *self.entrance.0.locked();
-        let peer = peers.entry(self.node).or_default();
+        let peer = peers.get_mut(&self.node).expect("peers are never removed");
         let line = peer.line(self.round);
         match self.ticket.as_ref().and_then(|(rank, _)| line.waiters.remove(rank)) {
             Some(waiter) => waiting.remove(&waiter),
@@ -186,7 +190,7 @@ impl Queue {
 
         let rank = (arrival.request, self.last_number);
         let (turn, receiver) = oneshot::channel();
-        let line = self.peers.entry(node).or_default().line(arrival.round);
+        let line = self.peers.get_mut(&node).expect("it has no free place").line(arrival.round);
         line.waiters.insert(rank, Waiter { bytes: arrival.bytes, turn });
         Ok((rank, receiver))
     }
@@ -199,18 +203,17 @@ impl Waiting {
     }
 }
 
-impl Default for Peer {
-    fn default() -> Peer {
+impl Peer {
+    fn new(places_max: f64) -> Peer {
         Peer {
-            places: PLACES_FIRST,
+            places: PLACES_FIRST.min(places_max),
+            places_max,
             quickest: Duration::MAX,
             first: Line::default(),
             repeated: Line::default(),
         }
     }
-}
 
-impl Peer {
     fn line(&mut self, round: Round) -> &mut Line {
         match round {
             Round::First => &mut self.first,
@@ -240,7 +243,7 @@ impl Peer {
         // Unused places must not become more, or a sudden crowd would enter all at once.
         let used = self.first.used.max(self.repeated.used);
         if change < 0.0 || self.places < PLACES_FIRST.max(2.0 * used as f64) {
-            self.places = (self.places + change).max(PLACES_MIN);
+            self.places = (self.places + change).max(PLACES_MIN).min(self.places_max);
         }
     }
 
@@ -282,7 +285,7 @@ mod tests {
 
     #[test]
     fn only_a_node_whose_finishes_wait_loses_places_and_it_gets_them_again() {
-        let entrance = Entrance::new(usize::MAX);
+        let entrance = Entrance::new(usize::MAX, usize::MAX);
         entrance.record_finish(SLOW, Duration::from_millis(1));
         for _ in 0..50 {
             entrance.record_finish(SLOW, Duration::from_millis(401));
@@ -310,7 +313,7 @@ mod tests {
 
     #[test]
     fn the_oldest_waiting_request_gets_a_free_place() {
-        let entrance = Entrance::new(usize::MAX);
+        let entrance = Entrance::new(usize::MAX, usize::MAX);
         let mut places = fill(&entrance, &[SLOW], Round::First);
         let mut younger = join(&entrance, &[SLOW], 2, Round::First);
         let mut older = join(&entrance, &[SLOW], 1, Round::First);
@@ -326,7 +329,7 @@ mod tests {
     #[test]
     fn waiters_get_a_quarter_of_the_requests_and_of_their_memory() {
         for (budget_bytes, expected) in [(usize::MAX, 1_024), (400, 10)] {
-            let entrance = Entrance::new(budget_bytes);
+            let entrance = Entrance::new(budget_bytes, usize::MAX);
             let _places = fill(&entrance, &[SLOW], Round::First);
 
             let waiters = std::iter::repeat_with(|| entrance.join(&[SLOW], arrival(1, Round::First)));

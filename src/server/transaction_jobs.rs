@@ -43,10 +43,9 @@ struct Running {
 }
 
 impl Transactions {
-    /// Creates them, and the receiver for the task that starts each write. `budget_bytes` is the memory for requests.
-    pub fn new(budget_bytes: usize) -> (Transactions, mpsc::Receiver<Arc<PendingWrite>>) {
+    /// Creates them, and the receiver for the task that starts each write.
+    pub fn new(entrance: Entrance) -> (Transactions, mpsc::Receiver<Arc<PendingWrite>>) {
         let (writes, unstarted) = mpsc::channel(UNSTARTED_MAX);
-        let entrance = Entrance::new(budget_bytes);
         (Transactions { writes, pending: Arc::default(), running: Arc::default(), entrance }, unstarted)
     }
 

@@ -75,7 +75,7 @@ pub struct Cluster {
     trace: Trace,
     /// Whether nodes introduce themselves, as processes do before they open their stores.
     has_introductions: bool,
-    confirms_small_shards: bool,
+    is_mixed: bool,
     began: Instant,
 }
 
@@ -158,7 +158,7 @@ impl Cluster {
             sizes: plan.sizes,
             trace,
             has_introductions: false,
-            confirms_small_shards: false,
+            is_mixed: false,
             began: Instant::now(),
         }
     }
@@ -186,9 +186,10 @@ impl Cluster {
         self.has_introductions = true;
     }
 
-    /// Lets the nodes that start from now on confirm the size of each shard in its log.
-    pub fn confirm_small_shards(&mut self) {
-        self.confirms_small_shards = true;
+    /// Lets the nodes that start from now on confirm the size of each shard in its log. With tiny lists, they also begin only one
+    /// write to several shards at a time.
+    pub fn prepare_mixed_workload(&mut self) {
+        self.is_mixed = true;
     }
 
     /// The ids of all nodes that are not lost.
@@ -205,7 +206,7 @@ impl Cluster {
         }
         let channel = self.net.channel(id);
         let (sizes, has_introductions, adapt) = (self.sizes, self.has_introductions, self.adapt);
-        let confirms_small_shards = self.confirms_small_shards;
+        let is_mixed = self.is_mixed;
         let lists = Arc::clone(&self.lists);
         let machine = self.machine(id);
         let clock = machine.clock.clone();
@@ -227,7 +228,10 @@ impl Cluster {
         if let Err(why) = records::have_stored_owners(&assembly.boot.engine) {
             fail(format!("at the start, {why}"));
         }
-        assembly.confirms_small_shards = confirms_small_shards;
+        assembly.confirms_small_shards = is_mixed;
+        if is_mixed && sizes.has_tiny_lists {
+            assembly.places_max = 1;
+        }
         adapt(&mut assembly);
         let introductions = has_introductions.then(|| machine.introductions(&assembly));
         let reached =
@@ -640,6 +644,7 @@ impl Machine {
             processors: Box::new(|| None),
             adjust_report: |_| {},
             confirms_small_shards: false,
+            places_max: usize::MAX,
         })
     }
 }

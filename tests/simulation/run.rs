@@ -220,7 +220,7 @@ impl Run {
 
     async fn play(&mut self, plan: &Plan) {
         self.cluster.slow_large_entries(KIB_APPLY_MS);
-        self.cluster.confirm_small_shards();
+        self.cluster.prepare_mixed_workload();
         for id in self.cluster.ids() {
             self.cluster.start(id);
         }

@@ -22,6 +22,7 @@ use quorate_cluster::node::selfcheck;
 
 use crate::access::writes::AuditedPrefixes;
 use crate::admission::fair_use::FairUse;
+use crate::entrance::Entrance;
 use crate::etcd::Writers;
 use crate::etcd_jobs::WriterQueue;
 use crate::health::readiness_state::Readiness;
@@ -66,6 +67,8 @@ pub struct Assembly {
     pub adjust_report: fn(&mut Report),
     /// Whether leaders also confirm the sizes of small shards in the log. A simulation has no others.
     pub confirms_small_shards: bool,
+    /// Limits the places for writes to several shards, so that the few clients of a simulation wait for them.
+    pub places_max: usize,
 }
 
 impl Assembly {
@@ -109,7 +112,8 @@ impl Assembly {
         }
         let survivor = base.start_survivor(self.member.clone(), self.formed.clone(), tasks);
         let (etcd, etcd_jobs) = WriterQueue::new();
-        let (transactions, pending_writes) = Transactions::new(node.budgets.requests.limit_bytes());
+        let entrance = Entrance::new(node.budgets.requests.limit_bytes(), self.places_max);
+        let (transactions, pending_writes) = Transactions::new(entrance);
         let Base {
             identity,
             members,

@@ -171,6 +171,7 @@ async fn open_node(
         processors: Box::new(move || processors.measure()),
         adjust_report: |_| {},
         confirms_small_shards: false,
+        places_max: usize::MAX,
     };
     let stores = assembly.open(&servers.node, tasks).await?;
     membership.introductions.report_acknowledgements(stores.registry.acknowledged_by());

@@ -319,7 +319,7 @@ async fn lose_first_shard(cluster: &mut Cluster, clock: &Clock) -> NodeId {
 
 #[test]
 fn writes_that_wait_for_the_intents_of_a_lost_shard_delay_no_other_writes() {
-    /// Several times the places of a window.
+    /// Several times the places of a node.
     const WAITING: usize = 400;
     simulated(async |cluster| {
         let clock = three_shards(cluster).await;
@@ -341,7 +341,7 @@ fn writes_that_wait_for_the_intents_of_a_lost_shard_delay_no_other_writes() {
         let other = Kv::new(client(&coordinator, cluster, &clock));
         for number in WAITING..WAITING + 10 {
             let written = timeout(Duration::from_millis(250), count(&other, &[], keys(number))).await;
-            written.expect("waiting writes have all places of the window");
+            written.expect("waiting writes have all places");
             sleep(Duration::from_millis(200)).await;
         }
     });

@@ -4,20 +4,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::future::join_all;
-use quorate::client::kv::WriteOptions;
+use futures::future::{join, join_all};
+use quorate::client::kv::{ReadOptions, WriteOptions};
 use quorate::client::{Admin, Kv};
 use quorate::env::rng::Randomness;
+use quorate::error::Effect;
 use quorate::types::request::{Mutation, Operation, ReadKind, Write, WriteKind};
 use quorate::types::{KeyRange, NodeId, RequestId};
 use quorate::wire::request::{Call, Get, KeyRequest};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use crate::contention::{leader_of, slow_down, three_shards};
+use crate::contention::{SETTLED, leader_of, slow_down, three_shards};
 use crate::levels::{simulated, simulated_with};
 use crate::simulation::cluster::Cluster;
 use crate::simulation::net::CLIENTS;
+use crate::sums::stall_only;
 use crate::time_limits::{FAILOVER_MAX, PATIENCE, clients, let_lead};
 
 const CLIENT_COUNT: usize = 400;
@@ -163,4 +165,81 @@ fn timeouts_of_reads_make_a_node_leave_a_silent_leader_but_not_a_slow_one() {
             write(FAILOVER_MAX).await.expect("the node has not left the silent leader");
         },
     );
+}
+
+fn puts(keys: [String; 2]) -> Vec<Operation> {
+    keys.map(|key| Operation::Put { key: key.into(), value: "1".into() }).into()
+}
+
+#[test]
+fn a_slow_write_is_continued_by_its_retry_and_never_commits_after_a_refusal() {
+    simulated(async |cluster| {
+        let clock = three_shards(cluster).await;
+        let (kv, admin) = clients(cluster, &clock);
+        let_lead(cluster, &admin, "a", NodeId(1)).await;
+        let_lead(cluster, &admin, "z", NodeId(2)).await;
+        let keys = |name: &str| ["a", "z"].map(|prefix| format!("{prefix}/{name}"));
+        kv.write(Vec::new(), puts(keys("first")), WriteOptions::default()).await.unwrap();
+        sleep(SETTLED).await;
+
+        // The prepare outlasts the first attempt of the client.
+        stall_only(cluster, "z");
+        let prepares_before = cluster.net.prepares();
+        let release = async {
+            sleep(Duration::from_millis(2_300)).await;
+            cluster.net.change(|links| links.held.clear());
+        };
+        let (written, ()) =
+            join(kv.write(Vec::new(), puts(keys("patient")), WriteOptions::default()), release).await;
+        written.unwrap();
+        assert_eq!(cluster.net.prepares() - prepares_before, 1);
+        sleep(SETTLED).await;
+
+        stall_only(cluster, "z");
+        let operations = puts(keys("hurried")).into_iter().map(Mutation::from).collect();
+        let id = RequestId::new(clock.wall_ms(), Randomness.bytes());
+        let request =
+            KeyRequest::write(Write { id, kind: WriteKind::Keys { conditions: Vec::new(), operations } });
+        let call = Call { request, deadline: Duration::from_secs(1), forwarded: false, cluster: None };
+        let refusal = cluster.net.channel(CLIENTS).node(NodeId(1)).ask(call).await.unwrap_err();
+        assert_eq!(refusal.effect(), Effect::None, "{refusal}");
+
+        cluster.net.change(|links| links.held.clear());
+        sleep(2 * SETTLED).await;
+        let read = kv.get("a/hurried".into(), ReadOptions::default()).await.unwrap();
+        assert!(read.found.is_none(), "a refused write was applied");
+    });
+}
+
+#[test]
+fn writes_that_wait_for_a_hot_key_take_no_places_from_other_writes() {
+    const HOT_WRITERS: usize = 60;
+    simulated(async |cluster| {
+        let clock = three_shards(cluster).await;
+        let (kv, admin) = clients(cluster, &clock);
+        let_lead(cluster, &admin, "a", NodeId(1)).await;
+        let_lead(cluster, &admin, "z", NodeId(2)).await;
+        // The hot key then serves only a few writes a second.
+        slow_down(cluster, 100);
+
+        let mut hot_writers = JoinSet::new();
+        for number in 0..HOT_WRITERS {
+            let kv = kv.clone();
+            hot_writers.spawn(async move {
+                loop {
+                    let operations = puts([format!("a/{number}"), "z/hot".to_owned()]);
+                    let _ = kv.write(Vec::new(), operations, WriteOptions::default()).await;
+                }
+            });
+        }
+        sleep(Duration::from_secs(1)).await;
+
+        let (other, _) = clients(cluster, &clock);
+        for number in 0..10 {
+            let operations = puts(["a", "z"].map(|prefix| format!("{prefix}/cold/{number}")));
+            let written = other.write(Vec::new(), operations, WriteOptions::default());
+            let written = timeout(Duration::from_millis(1_500), written).await;
+            written.expect("writes of a hot key have all places").unwrap();
+        }
+    });
 }

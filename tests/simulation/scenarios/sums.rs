@@ -13,7 +13,7 @@ use crate::levels::simulated;
 use crate::simulation::cluster::Cluster;
 
 /// Keeps the shard with this key from committing entries, and lets all others continue.
-fn stall_only(cluster: &Cluster, key: &'static str) {
+pub(crate) fn stall_only(cluster: &Cluster, key: &'static str) {
     let group = leader_of(cluster, key).1.group().id();
     let held = cluster.ids().into_iter().map(|node| (node, group)).collect();
     cluster.net.change(|links| links.held = held);
