@@ -1,4 +1,4 @@
-//! The queue in which writes and reads of several shards wait under overload, before they take anything.
+//! The queue in which writes to several shards wait under overload, before they take anything.
 //!
 //! Each begun write has intents, and other requests wait for those only briefly. If more writes begin than the nodes can serve,
 //! they block each other, and most work goes into repetitions.
@@ -7,6 +7,8 @@
 //! finishes at the node are slow. Finishes never wait for keys, so their time shows only distance and load. A write waits for
 //! the node with the fewest places, so a slow node delays no write between other nodes. The oldest request id is next, so a
 //! retry keeps its rank.
+//!
+//! Reads do not wait here. A hot key serves one transaction at a time, so each further wait of a run would lower its rate.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -27,7 +29,7 @@ const PLACES_FIRST: f64 = 32.0;
 const GROWTH: f64 = 0.5;
 /// The places stay the same while finishes take this much longer than the quickest one. Three steps then still end within the
 /// second for which other requests wait for an intent.
-const DELAY_GOAL: Duration = Duration::from_millis(200);
+const DELAY_GOAL: Duration = Duration::from_millis(150);
 /// With the fewest places, the quickest time moves toward that of each finish by this fraction (1/n).
 const RISE_SHARE: u32 = 8;
 /// The waiting requests get this fraction (1/n) of the node's requests and of their memory, so that others still pass.
@@ -116,10 +118,6 @@ impl Entrance {
             places_max: places_max as f64,
             last_number: 0,
         })))
-    }
-
-    pub fn has_waiters(&self) -> bool {
-        self.0.locked().waiting.requests > 0
     }
 
     /// Takes a place at the node that has the fewest, or joins its line. `None` without nodes.
@@ -287,7 +285,7 @@ mod tests {
     fn only_a_node_whose_finishes_wait_loses_places_and_it_gets_them_again() {
         let entrance = Entrance::new(usize::MAX, usize::MAX);
         entrance.record_finish(SLOW, Duration::from_millis(1));
-        for _ in 0..50 {
+        for _ in 0..30 {
             entrance.record_finish(SLOW, Duration::from_millis(401));
             entrance.record_finish(DISTANT, Duration::from_millis(400));
         }
@@ -334,7 +332,7 @@ mod tests {
 
             let waiters = std::iter::repeat_with(|| entrance.join(&[SLOW], arrival(1, Round::First)));
             assert_eq!(waiters.map_while(Result::ok).collect::<Vec<_>>().len(), expected);
-            assert!(!entrance.has_waiters());
+            assert_eq!(entrance.0.locked().waiting.bytes, 0);
         }
     }
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all, try_join_all};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use quorate_api::error::{Error, Result};
 use quorate_api::wire::convert::kv::check_batch_answer;
@@ -33,7 +33,7 @@ use quorate_base::types::node::DiskSpace;
 use quorate_base::types::report::AFTER_0_11_FEATURE_LEVEL;
 use quorate_base::types::request::{Mutation, ReadKind, Write, WriteAnswer};
 use quorate_base::types::rights::KeyAccess;
-use quorate_base::types::{Key, KeyRange, NodeId, RequestId, ShardId, Timestamp, number};
+use quorate_base::types::{Key, KeyRange, RequestId, ShardId, Timestamp, number};
 use quorate_client::batch_read::BatchRead;
 use quorate_cluster::node::replicas::key_waits::HOLD_MAX;
 use quorate_cluster::node::replicas::replica::Replica;
@@ -43,7 +43,6 @@ use quorate_storage::shard::repetition;
 
 use crate::access::rights::AuthorizedRequest;
 use crate::admission::growth::Growth;
-use crate::entrance::{Arrival, Round};
 use crate::host::{Disk, Host};
 use crate::keys::transactions::Extent;
 use crate::keys::{scan_part, transactions, watch_shard};
@@ -167,11 +166,6 @@ async fn serve_batch(host: &Host, get: BatchGet, context: Context<'_>) -> Result
         change_delay(host, &get.keys, action, context).boxed().await;
     }
 
-    // A delay of writes is too short for a wait.
-    if action.is_none() && host.transactions.entrance.has_waiters() {
-        wait_behind_writes(host, &get, context).boxed().await;
-    }
-
     let batch = Mutex::new(BatchRead::new(get.clone()));
     let request = KeyRequest::BatchGet(get);
     let lost = host.readiness.majority_lost(|| check_majority(host, &request));
@@ -179,27 +173,6 @@ async fn serve_batch(host: &Host, get: BatchGet, context: Context<'_>) -> Result
 
     let (found, answered) = batch.into_inner().expect("nothing panics under this lock").into_results();
     Ok(KeyResponse::BatchGet(found, answered))
-}
-
-/// Lets a linearizable read of several shards wait in the line of the writes, which would otherwise get only what readers leave.
-/// It keeps no place, since it may wait for keys. A retry would lose its rank, so it goes ahead after half of its time.
-async fn wait_behind_writes(host: &Host, get: &BatchGet, context: Context<'_>) {
-    if context.is_forwarded || get.read != ReadKind::Linearizable {
-        return;
-    }
-
-    let shards: BTreeMap<ShardId, &Key> =
-        get.keys.iter().filter_map(|key| Some((host.cluster.locate_shard(key)?.id, key))).collect();
-    if shards.len() < 2 {
-        return;
-    }
-
-    let leaders: Vec<NodeId> = shards.values().filter_map(|key| transactions::leader_of(host, key)).collect();
-    let request = RequestId::new(host.clock.wall_ms(), Randomness.bytes());
-    let arrival = Arrival { request, round: Round::First, bytes: get.keys.iter().map(Key::len).sum() };
-    if let Ok(Some(mut place)) = host.transactions.entrance.join(&leaders, arrival) {
-        let _ = timeout(context.left() / 2, place.wait_for_turn()).await;
-    }
 }
 
 /// Delays writes for a transaction, or ends that. After a failure, the transaction may need another run, or the delay ends by itself.

@@ -105,7 +105,7 @@ struct Coordinator<'a> {
 /// How an attempt has ended.
 enum AttemptOutcome {
     /// With a result, maybe of an earlier attempt.
-    Decided(WriteResult, UnfinishedAttempt),
+    Decided(WriteResult, Box<UnfinishedAttempt>),
     /// Another write was in the way. Nothing was changed.
     Blocked,
     /// The shard with this key did not store its intents. Nothing was changed.
@@ -157,7 +157,7 @@ impl Coordinator<'_> {
         loop {
             let began = Instant::now();
             let error = match self.attempt(round, suspect.take(), &mut reserved).await {
-                AttemptOutcome::Decided(result, unfinished) => return (result, Some(unfinished)),
+                AttemptOutcome::Decided(result, unfinished) => return (result, Some(*unfinished)),
                 AttemptOutcome::Refused(error) => return (Err(error), None),
                 AttemptOutcome::Blocked => busy_key(),
                 AttemptOutcome::Failed(error, key) => {
@@ -286,7 +286,7 @@ impl Coordinator<'_> {
                 {
                     Box::pin(replica.fill_numbers(self.write, answer, &sums)).await;
                 }
-                AttemptOutcome::Decided(result, unfinished(running, version, intent_ranges))
+                AttemptOutcome::Decided(result, Box::new(unfinished(running, version, intent_ranges)))
             }
             Ok(_) => {
                 self.pending.set_obstacle(busy_key());
@@ -548,7 +548,7 @@ fn busy_key() -> Error {
     Error::unavailable("a key of the write", "other writes use it all the time")
 }
 
-pub(crate) fn leader_of(host: &Host, key: &Key) -> Option<NodeId> {
+fn leader_of(host: &Host, key: &Key) -> Option<NodeId> {
     host.cluster.router.locate(key).ok()?.leader
 }
 

@@ -47,7 +47,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use calls::{apply_step, attempt_state, hold};
-pub(crate) use coordinator::leader_of;
 pub(crate) use precheck::check_majorities;
 pub(crate) use ranges::check_ranges;
 pub(crate) use recovery::recover;
