@@ -22,6 +22,11 @@ const (
 	// Any other one adds this for each transaction per place. So clients get places in proportion to their demand.
 	placesIncrease = 0.05
 
+	// A run is starving if it asks for a place this long after the first run of its transaction has ended.
+	starvingAfter     = 500 * time.Millisecond
+	starvingFactor    = 0.8
+	starvingPlacesMin = 8
+
 	// How long a function and a commit keep their place.
 	functionHoldMax = time.Second
 	commitHoldMax   = 4 * time.Second
@@ -48,9 +53,10 @@ type runPlaces struct {
 
 // runPlace belongs to one run.
 type runPlace struct {
-	began   time.Time     // of the transaction
-	granted chan struct{} // nil if the place was free at once
-	load    nodeLoad
+	began      time.Time     // of the transaction
+	granted    chan struct{} // nil if the place was free at once
+	load       nodeLoad
+	isStarving bool
 
 	// The mutex of the places guards these.
 	until        time.Time
@@ -61,9 +67,9 @@ func newRunPlaces() *runPlaces {
 	return &runPlaces{limit: placesMax, holders: map[*runPlace]struct{}{}}
 }
 
-// join takes a place or begins to wait. The caller must leave in both cases.
-func (all *runPlaces) join(began time.Time) *runPlace {
-	p := &runPlace{began: began}
+// join takes a place or begins to wait. The caller must leave in both cases. firstEnded is zero for a first run.
+func (all *runPlaces) join(began, firstEnded time.Time) *runPlace {
+	p := &runPlace{began: began, isStarving: !firstEnded.IsZero() && time.Since(firstEnded) > starvingAfter}
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	if all.hasRoom() {
@@ -113,6 +119,9 @@ func (all *runPlaces) leave(p *runPlace) {
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	all.adapt(p.load)
+	if p.isStarving {
+		all.maybeShrink()
+	}
 	if p.until.IsZero() {
 		all.waiting = slices.DeleteFunc(all.waiting, func(other *runPlace) bool { return other == p })
 	}
@@ -173,5 +182,14 @@ func (all *runPlaces) adapt(load nodeLoad) {
 		all.limit = max(min(all.limit, used)-placesDecrease, placesMin)
 	case loadLow:
 		all.limit = min(all.limit+placesIncrease*(used+float64(len(all.waiting)))/all.limit, placesMax)
+	}
+}
+
+// maybeShrink helps a hot key. It serves one run at a time, so it keeps up only while runs are short. That needs
+// fewer runs than the queue of a node admits. At the maximum, no node has reported waits.
+func (all *runPlaces) maybeShrink() {
+	if all.limit < placesMax {
+		used := min(all.limit, float64(len(all.holders)))
+		all.limit = max(starvingFactor*used, min(all.limit, starvingPlacesMin))
 	}
 }

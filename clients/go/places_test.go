@@ -9,12 +9,13 @@ import (
 func TestCommitThatHasWaitedMakesRunsWaitByAgeUntilPlacesExpire(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		all, began, ctx := newRunPlaces(), time.Now(), t.Context()
-		held := []*runPlace{all.join(began), all.join(began), all.join(began), all.join(began)}
+		join := func(began time.Time) *runPlace { return all.join(began, time.Time{}) }
+		held := []*runPlace{join(began), join(began), join(began), join(began)}
 		held[0].load = loadHigh
 		all.leave(held[0])
-		held[0] = all.join(began)
+		held[0] = join(began)
 
-		younger, older := all.join(began.Add(time.Second)), all.join(began)
+		younger, older := join(began.Add(time.Second)), join(began)
 		all.leave(held[0])
 		equal(t, all.wait(ctx, ctx, older, began.Add(time.Second)) == nil, true)
 		equal(t, all.wait(ctx, ctx, younger, began.Add(time.Second)), failureNoPermit)
@@ -24,5 +25,25 @@ func TestCommitThatHasWaitedMakesRunsWaitByAgeUntilPlacesExpire(t *testing.T) {
 
 		all.leave(younger)
 		equal(t, all.limit, float64(placesMax))
+	})
+}
+
+func TestStarvingRunLowersALimitThatIsBelowTheMaximum(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		limitAfter := func(limit float64, pause time.Duration, others int) float64 {
+			all, began := newRunPlaces(), time.Now()
+			for range others {
+				all.join(began, time.Time{})
+			}
+			all.limit = limit
+			time.Sleep(pause)
+			all.leave(all.join(began, began))
+			return all.limit
+		}
+		equal(t, limitAfter(30, time.Second, 19), 16.0)
+		equal(t, limitAfter(30, starvingAfter, 19), 30.0)
+		equal(t, limitAfter(placesMax, time.Second, 19), float64(placesMax))
+		equal(t, limitAfter(30, time.Second, 1), 8.0)
+		equal(t, limitAfter(5, time.Second, 1), 5.0)
 	})
 }

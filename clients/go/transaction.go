@@ -72,7 +72,8 @@ type transaction struct {
 	lock     *Lock
 	place    *place
 
-	wasGivenTurn bool // for the next run; the turn may have ended since
+	firstEnded   time.Time // the end of the first run
+	wasGivenTurn bool      // for the next run; the turn may have ended since
 	conflicts    int
 	unprotected  int // the runs that a delay could not protect
 	lostRun      *Tx // that of the last conflict
@@ -88,7 +89,7 @@ func (t *transaction) run(function func(*Tx) error) (runsAgain bool, err error) 
 
 	// First the place, or other writes would be delayed during the wait for it.
 	s := t.client.sender
-	place := s.places.join(t.began)
+	place := s.places.join(t.began, t.firstEnded)
 	leave := sync.OnceFunc(func() { s.places.leave(place) })
 	defer leave()
 	if f := s.places.wait(t.ctx, s.life, place, t.deadline); f != nil {
@@ -116,6 +117,9 @@ func (t *transaction) run(function func(*Tx) error) (runsAgain bool, err error) 
 	}
 	took := time.Since(began)
 	leave()
+	if t.firstEnded.IsZero() {
+		t.firstEnded = began.Add(took)
+	}
 	tx.endDelay()
 
 	if ahead != nil {

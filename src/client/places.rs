@@ -23,6 +23,10 @@ const WAIT_GOAL: Duration = Duration::from_millis(100);
 const DECREASE: f64 = 0.5;
 /// Any other one adds this for each transaction per place. So clients get places in proportion to their demand.
 const INCREASE: f64 = 0.05;
+/// A run is starving if it asks for a place this long after the first run of its transaction has ended.
+const STARVING_AFTER: Duration = Duration::from_millis(500);
+const STARVING_FACTOR: f64 = 0.8;
+const STARVING_LIMIT_MIN: f64 = 8.0;
 /// How long a function keeps its place.
 const FUNCTION_MAX: Duration = Duration::from_secs(1);
 /// How long a commit keeps its place.
@@ -38,6 +42,7 @@ pub(super) struct Place<'a> {
     places: &'a Places,
     rank: Rank,
     has_waited: bool,
+    is_starving: bool,
     /// The wait of its commit in a node, if that is known.
     commit_wait: Option<Duration>,
 }
@@ -60,11 +65,18 @@ struct Holder {
 }
 
 impl Places {
-    /// Waits for a place for a run of the transaction with this start and deadline. Cancel-safe.
-    pub(super) async fn take(&self, began: Instant, until: Instant) -> Result<Place<'_>> {
+    /// Waits for a place for a run of the transaction with this start, end of its first run, and deadline. Cancel-safe.
+    pub(super) async fn take(
+        &self,
+        began: Instant,
+        first_ended: Option<Instant>,
+        until: Instant,
+    ) -> Result<Place<'_>> {
         let now = Instant::now();
         let (rank, granted) = self.0.locked().join(began, now);
-        let place = Place { places: self, rank, has_waited: granted.is_some(), commit_wait: None };
+        let is_starving = first_ended.is_some_and(|ended| now - ended > STARVING_AFTER);
+        let place =
+            Place { places: self, rank, has_waited: granted.is_some(), is_starving, commit_wait: None };
         let Some(mut granted) = granted else { return Ok(place) };
 
         let end = until - reserve_of(until.saturating_duration_since(now));
@@ -101,6 +113,9 @@ impl Drop for Place<'_> {
         let mut queue = self.places.0.locked();
         if let Some(waited) = self.commit_wait {
             queue.adapt(waited);
+        }
+        if self.is_starving {
+            queue.maybe_shrink();
         }
         queue.holders.remove(&self.rank);
         queue.waiting.remove(&self.rank);
@@ -166,6 +181,15 @@ impl Queue {
         self.limit = limit.clamp(LIMIT_MIN, LIMIT_MAX);
     }
 
+    /// A hot key serves one run at a time, so it keeps up only while runs are short. That needs fewer runs than the queue of
+    /// a node admits. At the maximum, no node has reported waits.
+    fn maybe_shrink(&mut self) {
+        if self.limit < LIMIT_MAX {
+            let used = self.limit.min(self.holders.len() as f64);
+            self.limit = (STARVING_FACTOR * used).max(self.limit.min(STARVING_LIMIT_MIN));
+        }
+    }
+
     /// Passes on the places that have expired. Returns when to call it again.
     fn expire(&mut self, now: Instant) -> Instant {
         if let Some(next) = self.next_expiry.filter(|next| now < *next) {
@@ -201,24 +225,50 @@ mod tests {
         let until = began + 10 * SECOND;
         let mut held = Vec::new();
         for _ in 0..4 {
-            held.push(places.take(began, until).await.unwrap());
+            held.push(places.take(began, None, until).await.unwrap());
         }
         held.pop().unwrap().record_commit(SECOND);
-        held.push(places.take(began, until).await.unwrap());
+        held.push(places.take(began, None, until).await.unwrap());
 
-        let mut younger = places.take(began + SECOND, until).boxed();
-        let mut older = places.take(began, until).boxed();
+        let mut younger = places.take(began + SECOND, None, until).boxed();
+        let mut older = places.take(began, None, until).boxed();
         assert!((&mut younger).now_or_never().is_none() && (&mut older).now_or_never().is_none());
         held.pop();
         assert!((&mut younger).now_or_never().is_none());
         held.push(older.now_or_never().unwrap().unwrap());
 
-        assert!(places.take(began, began + SECOND).await.is_err());
+        assert!(places.take(began, None, began + SECOND).await.is_err());
         held.push(younger.await.unwrap());
         assert_eq!(began.elapsed(), FUNCTION_MAX);
         assert!((LIMIT_MIN + 0.2..5.0).contains(&places.0.locked().limit));
 
         held.clear();
         assert!(places.0.locked().limit >= LIMIT_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_starving_run_lowers_a_limit_that_is_below_the_maximum() {
+        let cases = [
+            (30.0, SECOND, 19, 16.0),
+            (30.0, STARVING_AFTER, 19, 30.0),
+            (LIMIT_MAX, SECOND, 19, LIMIT_MAX),
+            (30.0, SECOND, 1, 8.0),
+            (5.0, SECOND, 1, 5.0),
+        ];
+        for (limit, pause, others, expected) in cases {
+            let places = Places::default();
+            let began = Instant::now();
+            let until = began + 10 * SECOND;
+            let mut held = Vec::new();
+            for _ in 0..others {
+                held.push(places.take(began, None, until).await.unwrap());
+            }
+            places.0.locked().limit = limit;
+
+            tokio::time::advance(pause).await;
+            drop(places.take(began, Some(began), until).await.unwrap());
+            let actual = places.0.locked().limit;
+            assert!((actual - expected).abs() < 0.001, "{actual} instead of {expected}");
+        }
     }
 }

@@ -65,9 +65,10 @@ impl Kv {
         F: Future<Output = Result<T, FunctionError>>,
     {
         let mut runs = Runs::new(self);
+        let mut first_ended = None;
         loop {
             // First the place, or other writes would be delayed during the wait for it.
-            let mut place = self.places().take(runs.began, runs.until).await?;
+            let mut place = self.places().take(runs.began, first_ended, runs.until).await?;
             let mut delay = runs.prepare_run().await;
             let began = Instant::now();
             let run = Arc::<Mutex<Run>>::default();
@@ -85,6 +86,7 @@ impl Kv {
                 Ok(commit) => commit,
                 Err(subject) => {
                     drop(place);
+                    first_ended = first_ended.or_else(|| Some(Instant::now()));
                     delay.end().await;
                     runs.wait_for_turn(subject).await?;
                     continue;
@@ -95,6 +97,7 @@ impl Kv {
             drop(commit);
             drop(place);
             let took = began.elapsed();
+            first_ended = first_ended.or(Some(began + took));
             delay.end().await;
             match outcome {
                 Ok(RunOutcome::Committed(committed)) => return Ok(committed),

@@ -28,3 +28,16 @@ def test_commit_that_has_waited_makes_runs_wait_by_age_until_places_expire():
 
     places.leave(younger)
     assert places.limit == LIMIT_MAX
+
+
+@pytest.mark.parametrize(
+    ("limit", "pause", "others", "expected"),
+    [(30, 1, 19, 16), (30, 0.5, 19, 30), (LIMIT_MAX, 1, 19, LIMIT_MAX), (30, 1, 1, 8), (5, 1, 1, 5)],
+)
+def test_starving_run_lowers_a_limit_that_is_below_the_maximum(limit, pause, others, expected):
+    places = Places(lambda: pause)
+    for _ in range(others):
+        places.join(0)
+    places.limit = limit
+    places.leave(places.join(0, first_ended=0))
+    assert places.limit == expected

@@ -22,6 +22,10 @@ WAIT_GOAL = 0.1
 DECREASE = 0.5
 # Any other one adds this for each transaction per place. So clients get places in proportion to their demand.
 INCREASE = 0.05
+# A run is starving if it asks for a place this long after the first run of its transaction has ended.
+STARVING_AFTER = 0.5
+STARVING_FACTOR = 0.8
+STARVING_LIMIT_MIN = 8.0
 # How long a function and a commit keep their place.
 FUNCTION_MAX = 1.0
 COMMIT_MAX = 4.0
@@ -35,6 +39,7 @@ class RunPlace:
     began: float
     turn: Turn = field(default_factory=lambda: Turn(0))
     has_waited: bool = False
+    is_starving: bool = False
     until: float = math.inf
     is_committing: bool = False
 
@@ -55,9 +60,10 @@ class Places:
         self._waiting: list[RunPlace] = []
         self._next_expiry = -math.inf
 
-    def join(self, began: float) -> RunPlace:
+    def join(self, began: float, first_ended: float | None = None) -> RunPlace:
         """Takes a place or begins to wait. The caller must `leave` in both cases."""
         place = RunPlace(began)
+        place.is_starving = first_ended is not None and self._now() - first_ended > STARVING_AFTER
         with self._mutex:
             insort(self._waiting, place, key=lambda other: other.began)
             self._grant()
@@ -94,12 +100,23 @@ class Places:
             return
         with self._mutex:
             place.turn.has_ended = True
+            if place.is_starving:
+                self._maybe_shrink()
             self._holders.discard(place)
             if not place.turn.is_granted and place in self._waiting:
                 self._waiting.remove(place)
             self._grant()
             if not self._holders:
                 self.limit = LIMIT_MAX
+
+    def _maybe_shrink(self) -> None:
+        """A hot key serves one run at a time, so it keeps up only while runs are short.
+
+        That needs fewer runs than the queue of a node admits. At the maximum, no node has reported waits.
+        """
+        if self.limit < LIMIT_MAX:
+            used = min(self.limit, len(self._holders))
+            self.limit = max(STARVING_FACTOR * used, min(self.limit, STARVING_LIMIT_MIN))
 
     def _grant(self) -> None:
         while self._waiting and len(self._holders) < self.limit:

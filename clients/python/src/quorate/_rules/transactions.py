@@ -493,17 +493,20 @@ class _Runs:
 
     def repeat(self) -> Steps[Any]:
         began, deadline, losses = self._now(), self._keys.deadline(), _Losses()
+        first_ended: float | None = None
         try:
             while True:
                 delay = losses.next_delay(self._keys)
                 run = Run(delay.keys, deadline, self._lease)
                 # First the place, or other writes would be delayed during the wait for it.
-                place = self._places.join(began)
+                place = self._places.join(began, first_ended)
                 try:
                     yield from self._places.wait(place, deadline)
                     outcome, took = yield from self._run_with_delay(run, place, delay, deadline)
                 finally:
                     self._places.leave(place)
+                if first_ended is None:
+                    first_ended = self._now()
                 match outcome:
                     case _Commit() as commit:
                         self._applied = commit
