@@ -24,7 +24,8 @@ const (
 	// With more large attempts in progress, further ones leave the stream and the connection of small requests.
 	sharingAttemptsMax = 2
 
-	// A write may take this many times as long as the last one of its size. A node lets it wait for at least half of that.
+	// A patient request may take this many times as long as the last one of its size. A node lets a write
+	// wait for at least half of that.
 	patienceFactor = 3
 )
 
@@ -36,16 +37,17 @@ type permits struct {
 	used       int
 	attempts   int
 	lastNumber uint64
-	lastTook   time.Duration // of a successful write; zero once no attempt is in progress or waits
+	lastTook   time.Duration // of a successful patient request; zero once no attempt is in progress or waits
 	waiting    list.List     // of *permit, by number
 }
 
 // permit is the right of a request to make one attempt at a time. The nil value has no limit.
 type permit struct {
-	permits *permits
-	weight  int
-	isWrite bool
-	queued  time.Duration // in the attempts that a node has refused for overload
+	permits   *permits
+	weight    int
+	isWrite   bool
+	isPatient bool          // a write, or a read of several keys: under overload it needs several rounds, which a retry begins again
+	queued    time.Duration // in the attempts that a node has refused for overload
 
 	// The mutex of the permits guards these while the request waits.
 	number  uint64 // retries keep it
@@ -124,7 +126,7 @@ func (p *permit) release() {
 // record takes the outcome of an attempt that still has its permit. A node serves the retry of a refused write
 // before newer writes, so the time of the last attempt alone would hide the queue.
 func (p *permit) record(took time.Duration, f *failure) {
-	if p == nil || !p.isWrite {
+	if p == nil || !p.isPatient {
 		return
 	}
 	if f == nil {
@@ -136,10 +138,10 @@ func (p *permit) record(took time.Duration, f *failure) {
 	}
 }
 
-// patience is the least time for an attempt. Behind writes that are slow but succeed, a shorter one would only be
+// patience is the least time for an attempt. Behind requests that are slow but succeed, a shorter one would only be
 // sent again.
 func (p *permit) patience() time.Duration {
-	if p == nil || !p.isWrite {
+	if p == nil || !p.isPatient {
 		return 0
 	}
 	p.permits.mu.Lock()

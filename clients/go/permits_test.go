@@ -128,9 +128,19 @@ func TestWriteBehindSlowOnesHasALongAttempt(t *testing.T) {
 
 func TestPatienceCountsRefusalsForOverloadButNoSilence(t *testing.T) {
 	write := (&permits{capacity: 4}).newPermit(1)
-	write.isWrite = true
+	write.isPatient = true
 	write.record(2*time.Second, noAnswer("a", context.DeadlineExceeded))
 	write.record(time.Second, &failure{reason: "OVERLOADED"})
 	write.record(time.Second, nil)
 	equal(t, write.patience(), 6*time.Second)
+}
+
+func TestReadOfSeveralKeysHasALongAttemptOnlyBehindSlowOnes(t *testing.T) {
+	scripted(t, nil, func(t *testing.T, db *Client, _ *script) {
+		batch := db.sender.permitFor(request{method: methodBatchGet})
+		equal(t, batch.patience(), time.Duration(0))
+		batch.record(time.Second, nil)
+		equal(t, batch.patience(), 3*time.Second)
+		equal(t, db.sender.permitFor(request{method: methodGet}).patience(), time.Duration(0))
+	})
 }

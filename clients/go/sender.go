@@ -153,6 +153,7 @@ func (s *sender) permitFor(r request) *permit {
 		p = s.large.newPermit(cost)
 	}
 	p.isWrite = r.write != nil
+	p.isPatient = p.isWrite || r.method == methodBatchGet
 	return p
 }
 
@@ -225,7 +226,7 @@ type shortcut func(least time.Duration) (isSent bool, f *failure)
 // retries is what one request knows of its earlier attempts.
 type retries struct {
 	limit         time.Duration // of the first attempt
-	least         time.Duration // of the next attempt, from the times of other writes
+	least         time.Duration // of the next attempt, from the times of other requests
 	overloadedMin time.Duration // replaces a shorter attemptMin after a refusal for overload
 	tried         []string      // since the last pause
 	timeouts      int

@@ -63,6 +63,17 @@ pub(super) fn is_silence(address: &str, error: &Error, took: Duration) -> bool {
     has_no_answer && took >= SILENCE_MIN
 }
 
+/// Whether the attempts of a request grow with the time of others. Under overload, a read of several keys needs several
+/// rounds, and a retry begins them again.
+pub(super) fn is_patient(request: &Request) -> bool {
+    match request {
+        Request::Keys(request) | Request::Keyspace(KeyspaceRequest { request, .. }) => {
+            matches!(request, KeyRequest::Write(_) | KeyRequest::BatchGet(_))
+        }
+        _ => false,
+    }
+}
+
 /// The write in a request, with or without a keyspace.
 pub(super) fn write_of(request: &Request) -> Option<&Write> {
     match request {

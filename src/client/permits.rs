@@ -17,7 +17,7 @@ use quorate_api::error::{Error, Result};
 use quorate_api::wire::request::Request;
 use quorate_base::env::sync::Locked;
 
-use crate::patience::write_of;
+use crate::patience::{is_patient, write_of};
 
 /// The calls that a node accepts on one connection.
 const SMALL_ATTEMPTS_MAX: usize = 1_024;
@@ -26,7 +26,7 @@ const LARGE_COST_MAX: usize = 4 * 1024 * 1024;
 /// The time that a request keeps for its attempt, or half of its time if that is less. A later attempt would probably end with
 /// an unknown outcome.
 const RESERVE_MAX: Duration = Duration::from_secs(2);
-/// A write may take this many times as long as the last one of its lane. A node lets it wait for at least half of that.
+/// A patient request may take this many times as long as the last one of its lane. A node lets a write wait for at least half of that.
 const PATIENCE_FACTOR: u32 = 3;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
@@ -40,7 +40,7 @@ pub(super) struct Permits {
 pub(super) struct Permit<'a> {
     lane: &'a Lane,
     weight: usize,
-    is_write: bool,
+    is_patient: bool,
     /// `None` if a caller holds the permit.
     place: Option<Place>,
 }
@@ -62,7 +62,7 @@ struct LaneState {
     used: usize,
     used_by_callers: usize,
     last_number: u64,
-    /// The time of the last successful write. Zero once no attempt is in progress or waits.
+    /// The time of the last successful patient request. Zero once no attempt is in progress or waits.
     last_took: Duration,
     waiting: BTreeMap<Place, Waiter>,
 }
@@ -103,7 +103,7 @@ impl Permits {
 
         state.used += weight;
         state.used_by_callers += weight;
-        Some(Permit { lane, weight, is_write: write_of(request).is_some(), place: None })
+        Some(Permit { lane, weight, is_patient: is_patient(request), place: None })
     }
 
     /// Waits for a permit, for a request with the deadline `end`. Call it only in a task of its own. Cancel-safe.
@@ -111,7 +111,7 @@ impl Permits {
         let (lane, weight) = self.lane_and_weight(request);
         let (grant, granted) = oneshot::channel();
         let place = lane.join(began, Waiter { weight, grant });
-        let permit = Permit { lane, weight, is_write: write_of(request).is_some(), place: Some(place) };
+        let permit = Permit { lane, weight, is_patient: is_patient(request), place: Some(place) };
 
         let reserve = reserve_of(end.saturating_duration_since(Instant::now()));
         if timeout_at(end - reserve, granted).await.is_err() {
@@ -130,15 +130,15 @@ impl Permits {
 }
 
 impl Permit<'_> {
-    /// The least time for the attempt. Behind writes that are slow but succeed, a shorter one would only be sent again.
+    /// The least time for the attempt. Behind requests that are slow but succeed, a shorter one would only be sent again.
     pub(super) fn patience(&self) -> Duration {
-        if self.is_write { self.lane.state.locked().last_took * PATIENCE_FACTOR } else { Duration::ZERO }
+        if self.is_patient { self.lane.state.locked().last_took * PATIENCE_FACTOR } else { Duration::ZERO }
     }
 
     /// Ends an attempt that has succeeded. `queued` is the time of earlier attempts that were refused for overload. A node
     /// serves such a retry before newer writes, so the last attempt alone would hide the queue.
     pub(super) fn succeed(self, began: Instant, queued: Duration) {
-        if self.is_write {
+        if self.is_patient {
             self.lane.state.locked().last_took = queued + began.elapsed();
         }
     }
@@ -191,7 +191,7 @@ mod tests {
     use tokio::task::unconstrained;
 
     use super::*;
-    use quorate_api::wire::request::{Get, KeyRequest};
+    use quorate_api::wire::request::{BatchGet, Get, KeyRequest};
     use quorate_base::types::RequestId;
     use quorate_base::types::request::{Mutation, ReadKind, Write, WriteKind};
 
@@ -226,9 +226,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_write_behind_slow_ones_has_a_long_attempt() {
+    async fn only_a_write_or_a_read_of_several_keys_behind_slow_ones_has_a_long_attempt() {
         let get = Request::Keys(KeyRequest::Get(Get { key: "k".into(), read: ReadKind::Linearizable }));
-        let cases = [(write(1, 60_000), 6 * SECOND), (write(1, 100), 6 * SECOND), (get, Duration::ZERO)];
+        let batch = BatchGet::new(vec!["a".into(), "b".into()], ReadKind::Linearizable);
+        let batch = Request::Keys(KeyRequest::BatchGet(batch));
+        let cases = [
+            (write(1, 60_000), 6 * SECOND),
+            (write(1, 100), 6 * SECOND),
+            (batch, 6 * SECOND),
+            (get, Duration::ZERO),
+        ];
         for (request, expected) in cases {
             let permits = Permits::default();
             let take = || permits.try_take(&request).unwrap();

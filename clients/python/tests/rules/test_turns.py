@@ -5,9 +5,10 @@ import pytest
 import quorate
 from quorate import ops
 from quorate._rules import locks
-from quorate._rules.effects import WRITE, Call, Wait
+from quorate._rules.effects import BATCH_GET, WRITE, Call, Wait
 from quorate._rules.sender import Lane
 from quorate._rules.turns import BYTES_MAX, Turns
+from quorate.v1.kv_pb2 import BatchGetResponse
 
 from .script import After, Script, done, refusal
 
@@ -86,6 +87,17 @@ def test_write_behind_slow_ones_has_a_long_attempt(size):
     other.close()
     later.close()
     assert begin(script, 1, size)[1].timeout == 2
+
+
+def test_read_of_several_keys_has_a_long_attempt_only_behind_slow_ones():
+    script = Script(After(1.5, BatchGetResponse(items=[{}, {}])))
+    script.run(script.keys.sender.maybe_learn("a", 10))
+    other = script.keys.get_many(["a", "b"])
+    first = next(other)
+    assert (first.method, first.timeout) == (BATCH_GET, 2)
+    script.run(script.keys.get_many(["a", "b"]))
+    assert next(script.keys.get_many(["a", "b"])).timeout == 4.5
+    assert next(script.keys.get("a")).timeout == 2
 
 
 def test_small_write_has_no_long_attempt_at_a_node_that_may_be_silent():

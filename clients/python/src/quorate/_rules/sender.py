@@ -15,6 +15,7 @@ from quorate._rules import retries
 from quorate._rules.choice import Chooser
 from quorate._rules.conflict_lines import ConflictLines
 from quorate._rules.effects import (
+    BATCH_GET,
     HEALTH,
     KEY_HISTORY,
     SERVING,
@@ -87,6 +88,8 @@ class _Progress:
     size: int
     cost: int
     is_write: bool
+    is_batch_get: bool
+    """Under overload it needs several rounds, which a retry begins again."""
     lane: Lane
     needs_source: bool
     """Whether a standby refuses the request."""
@@ -106,12 +109,12 @@ class _Progress:
 
     @property
     def is_patient(self) -> bool:
-        """Whether its attempts grow with the time of other writes. A lock has no time for that."""
-        return self.is_write and self.lane is not Lane.LOCKS
+        """Whether its attempts grow with the time of other requests. A lock has no time for that."""
+        return (self.is_write or self.is_batch_get) and self.lane is not Lane.LOCKS
 
     def attempt_min(self, failure: Failure) -> float:
         """The least time for another attempt."""
-        if not self.is_patient or failure.reason != "OVERLOADED":
+        if not (self.is_write and self.is_patient) or failure.reason != "OVERLOADED":
             return retries.ATTEMPT_MIN
         return max(retries.ATTEMPT_MIN, retries.reserve_of(self.deadline - self.began))
 
@@ -173,7 +176,9 @@ class Sender:
         needs_source = (
             method is KEY_HISTORY or getattr(request, "read", READ_KIND_FOLLOWER) != READ_KIND_FOLLOWER
         )
-        outcome = yield from self.repeat(attempt, deadline, lane, size, needs_source=needs_source)
+        outcome = yield from self.repeat(
+            attempt, deadline, lane, size, needs_source=needs_source, is_batch_get=method is BATCH_GET
+        )
         if isinstance(outcome, Failure):
             raise outcome.error()
         return outcome
@@ -224,6 +229,7 @@ class Sender:
         is_write: bool = False,
         needs_source: bool = False,
         on_failure: Callable[[Failure], None] | None = None,
+        is_batch_get: bool = False,
     ) -> Steps[T | Failure]:
         """The result of the first successful attempt, or the failure to report."""
         yield from self._maybe_return(deadline)
@@ -232,7 +238,16 @@ class Sender:
         lane = lane or (Lane.LARGE if is_large else Lane.SMALL)
         began, place = self.environment.now(), retries.Place(self._lines)
         progress = _Progress(
-            self.routes.current, began, deadline, place, size, cost, is_write, lane, needs_source
+            self.routes.current,
+            began,
+            deadline,
+            place,
+            size,
+            cost,
+            is_write,
+            is_batch_get,
+            lane,
+            needs_source,
         )
         reported = None
         try:

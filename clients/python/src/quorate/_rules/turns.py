@@ -44,7 +44,7 @@ class Turns:
         self.granted = 0
         """The number of attempts in progress."""
         self.patience = 0.0
-        """The least time for a write. Behind slow ones that succeed, a shorter attempt would be repeated."""
+        """The least time for a patient request. Behind slow ones, a shorter attempt would be repeated."""
         self._waiting: list[tuple[float, int, Turn]] = []
         self._numbers = count()
 
@@ -67,7 +67,7 @@ class Turns:
                 self.patience = 0.0
 
     def record_success(self, took: float) -> None:
-        """Takes the time of a write that still has its turn."""
+        """Takes the time of a patient request that still has its turn."""
         self.patience = PATIENCE_FACTOR * took
 
     def _grant(self) -> None:
