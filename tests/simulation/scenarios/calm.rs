@@ -9,6 +9,7 @@ use quorate::client::kv::{ReadOptions, ScanOptions, WriteOptions};
 use quorate::client::{Bounds, Kv, WatchOptions};
 use quorate::types::request::{Operation, ReadKind};
 use quorate::types::{Key, KeyRange, Timestamp, Ttl};
+use quorate::wire::request::{Call, ConsistentSnapshot, KeyRequest, Scan, ScanMoment};
 use tokio::time::{Instant, sleep};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::Layer;
@@ -16,7 +17,9 @@ use tracing_subscriber::layer::{Context, SubscriberExt as _};
 
 use crate::contention::three_shards;
 use crate::levels::simulated;
-use crate::time_limits::{NODES, clients, let_lead};
+use crate::simulation::cluster::Cluster;
+use crate::simulation::net::CLIENTS;
+use crate::time_limits::{NODES, PATIENCE, clients, let_lead};
 
 /// One key in each of the three shards.
 const KEYS: [&str; 3] = ["a", "m", "z"];
@@ -94,6 +97,7 @@ fn no_request_takes_a_pause_in_a_calm_cluster() {
         let calm = Calm { put: longest(async || put(&kv, &["z"]).await).await, kv, pauses };
         check_reads(&calm).await;
         check_writes(&calm).await;
+        check_scan_at_version(&calm, cluster).await;
         check_transactions(&calm).await;
         check_locks_and_watches(&calm).await;
     });
@@ -131,6 +135,26 @@ async fn check_writes(calm: &Calm) {
     calm.check("additions in three shards", add).await;
     let delete = async |kv: &Kv| kv.delete_range(KeyRange::of_prefix(b"z/"), 100, options).await.unwrap();
     calm.check("deletion of a range", delete).await;
+}
+
+/// So a node reads a sum that an answer lacks. The shard of `z` learns the version only after the client.
+async fn check_scan_at_version(calm: &Calm, cluster: &Cluster) {
+    let scan = async |kv: &Kv| {
+        let request = KeyRequest::scan(Scan {
+            range: KeyRange::of_key(b"z"),
+            keys_max: 1,
+            bytes_max: u32::MAX,
+            reverse: false,
+            keys_only: false,
+            read: ReadKind::Linearizable,
+            snapshot: Some(ConsistentSnapshot::at(put(kv, &KEYS).await)),
+            moment: ScanMoment::PerShard,
+            skips_etcd: false,
+        });
+        let call = Call { request, deadline: PATIENCE, forwarded: false, cluster: None };
+        cluster.net.channel(CLIENTS).node(NODES[2]).ask(call).await.unwrap()
+    };
+    calm.check("scan at the version of a write", scan).await;
 }
 
 async fn check_transactions(calm: &Calm) {

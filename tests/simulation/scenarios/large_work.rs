@@ -12,7 +12,7 @@ use quorate::types::request::{Mutation, Operation, ReadKind, Write, WriteKind};
 use quorate::types::{Key, KeyRange, NodeId, RequestId, Timestamp, Value};
 use quorate::wire::request::Get;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::contention::{SETTLED, client, leader_of, three_shards};
 use crate::levels::simulated_with;
@@ -107,14 +107,11 @@ fn small_puts_pass_a_crowd_of_large_writes_and_none_of_these_fails() {
             writers.spawn(write_large(Kv::new(client(&NODES, cluster, &clock)), writer, ROUNDS));
         }
 
-        let mut slowest = Duration::ZERO;
         for _ in 0..20 {
             sleep(Duration::from_millis(100)).await;
-            let began = Instant::now();
-            write(&kv, vec![put("m", "small")]).await;
-            slowest = slowest.max(began.elapsed());
+            let written = timeout(Duration::from_millis(400), write(&kv, vec![put("m", "small")])).await;
+            written.expect("a small put has waited for large writes");
         }
-        assert!(slowest < Duration::from_millis(400), "a small put has waited for large writes: {slowest:?}");
 
         writers.join_all().await;
         for writer in 0..WRITERS {

@@ -10,7 +10,7 @@ use quorate::client::{Admin, Kv};
 use quorate::env::rng::Randomness;
 use quorate::error::Effect;
 use quorate::types::request::{Mutation, Operation, ReadKind, Write, WriteKind};
-use quorate::types::{KeyRange, NodeId, RequestId};
+use quorate::types::{Key, KeyRange, NodeId, RequestId};
 use quorate::wire::request::{Call, Get, KeyRequest};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -213,33 +213,45 @@ fn a_slow_write_is_continued_by_its_retry_and_never_commits_after_a_refusal() {
 
 #[test]
 fn writes_that_wait_for_a_hot_key_take_no_places_from_other_writes() {
-    const HOT_WRITERS: usize = 60;
+    const HOT_WRITERS: usize = 64;
     simulated(async |cluster| {
         let clock = three_shards(cluster).await;
         let (kv, admin) = clients(cluster, &clock);
         let_lead(cluster, &admin, "a", NodeId(1)).await;
         let_lead(cluster, &admin, "z", NodeId(2)).await;
-        // The hot key then serves only a few writes a second.
-        slow_down(cluster, 100);
 
+        // An old read holds the keys again and again. Only the leader of their shard knows that.
+        let last = leader_of(cluster, "z").1;
+        let read = RequestId::new(clock.wall_ms(), [0; 10]);
+        let keys: Vec<Key> = (0..HOT_WRITERS).map(|number| format!("z/{number}").into()).collect();
         let mut hot_writers = JoinSet::new();
+        hot_writers.spawn(async move {
+            loop {
+                last.hold(read, keys.clone(), false);
+                sleep(Duration::from_millis(500)).await;
+            }
+        });
+        sleep(Duration::from_millis(100)).await;
+
         for number in 0..HOT_WRITERS {
             let kv = kv.clone();
             hot_writers.spawn(async move {
                 loop {
-                    let operations = puts([format!("a/{number}"), "z/hot".to_owned()]);
+                    let operations = puts(["a", "z"].map(|prefix| format!("{prefix}/{number}")));
                     let _ = kv.write(Vec::new(), operations, WriteOptions::default()).await;
                 }
             });
+            // Otherwise all would be refused and pause at the same moments.
+            sleep(Duration::from_millis(15)).await;
         }
-        sleep(Duration::from_secs(1)).await;
 
         let (other, _) = clients(cluster, &clock);
         for number in 0..10 {
             let operations = puts(["a", "z"].map(|prefix| format!("{prefix}/cold/{number}")));
             let written = other.write(Vec::new(), operations, WriteOptions::default());
-            let written = timeout(Duration::from_millis(1_500), written).await;
+            let written = timeout(Duration::from_secs(1), written).await;
             written.expect("writes of a hot key have all places").unwrap();
+            sleep(Duration::from_millis(300)).await;
         }
     });
 }

@@ -84,7 +84,7 @@ fn a_page_never_shows_a_write_without_an_earlier_one_in_a_shard_that_is_ahead() 
         cluster.net.change(|links| links.slow = slow.into_iter().collect());
         let slow_reader = Kv::new(client(&NODES[2..], cluster, &clock));
 
-        for round in 0..30 {
+        for round in 0..150 {
             let kv = if round % 3 == 0 { &reader } else { &slow_reader };
             let page = only_page(kv, ScanOptions { reverse: round % 2 == 0, ..all() }).await;
             let data = number(&page, "a");
