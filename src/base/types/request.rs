@@ -586,7 +586,9 @@ impl WriteAnswer {
     }
 }
 
-/// How long a write has waited under overload. It is no part of the result and differs between attempts, so all values are equal.
+/// How long a write has waited in its coordinator's queue.
+///
+/// `==` ignores the duration. Two attempts of one write wait for different times, but their answers must compare as equal.
 #[derive(Debug, Clone, Copy, Default, Eq)]
 pub struct QueueTime(pub Duration);
 

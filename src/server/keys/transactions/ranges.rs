@@ -115,7 +115,9 @@ async fn keys_in(
     named: &BTreeSet<&Key>,
 ) -> Result<Vec<KeyValue>, (Error, Key)> {
     let mut keys = Vec::new();
-    let (mut rest, mut has_many_deleted, until) = (Some(range), false, Instant::now() + LOOK_MAX);
+    let mut rest = Some(range);
+    let mut has_many_deleted = false;
+    let until = Instant::now() + LOOK_MAX;
     while let Some(range) = rest.filter(|range| !range.is_empty()) {
         let (start, keys_max) =
             (range.start.clone(), named.iter().filter(|key| range.contains(key)).count() + 1);
